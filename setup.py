@@ -5,8 +5,8 @@ from setuptools import Extension, setup
 # A library for LD_PRELOAD, not an importable module. Its symbols are bound at load time because its functions run
 # inside the root file systems of containers.
 INTERPOSER = Extension(
-    "lxdnode.drivers.runtime._interposer",
-    sources=["src/lxdnode/drivers/runtime/interposer.c"],
+    "lxdnode.drivers.lxc._interposer",
+    sources=["src/lxdnode/drivers/lxc/interposer.c"],
     extra_link_args=["-Wl,-z,now"],
 )
 

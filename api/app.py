@@ -16,15 +16,15 @@ from quart_trio.wrappers import TrioResponse
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
 from lxdnode.api import responses, routes
-from lxdnode.api.access import Slots, admit, identify
-from lxdnode.api.forward import Elsewhere, Forward, forward, relay
-from lxdnode.api.links import Links
-from lxdnode.api.request import Body, Call, form
+from lxdnode.api.auth import RequestLimiter, authorize, identify
+from lxdnode.api.forward import Forward, OnOtherMember, forward, relay
+from lxdnode.api.member_connections import ConnectionPool
+from lxdnode.api.request import ApiRequest, Body, form
 from lxdnode.api.route import Route
-from lxdnode.api.websockets import Socket, WebsocketConnection
-from lxdnode.node.errors import Forbidden, Invalid, NodeError, cause, words_of
-from lxdnode.node.parts import Parts
-from lxdnode.node.wire.waiting import ungrouped, unless
+from lxdnode.api.server.websockets import Socket, WebsocketConnection
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
+from lxdnode.node.services import Services
+from lxdnode.node.trio_util import run_until, unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class HTTPRequest(TrioASGIHTTPConnection):
         else:
             response = await self._dispatch(app, scope, receive, send)
         if response is not None:
-            app.allow_origin(scope["path"], headers, response)
+            app.add_cors_headers(scope["path"], headers, response)
             await self._send_response(send, response)
 
     async def _send_response(self, send: Any, response: Any) -> None:
@@ -75,43 +75,45 @@ class HTTPRequest(TrioASGIHTTPConnection):
 
         If the target member replies that it does not own the object, the handler is run again after a read barrier.
         """
-        response = await app.answer(scope)
+        response = await app.handle(scope)
         for last in (False, True):
             if not isinstance(response, Forward):
                 return response
             relaying = partial(relay, app.links, response, scope, send, last)
             try:
                 # A GET is cancelled if its client disconnects. Other requests run to completion.
-                looking = scope["method"] == "GET"
-                if looking and not scope["lxdnode.body"].is_empty:
+                is_read = scope["method"] == "GET"
+                if is_read and not scope["lxdnode.body"].is_empty:
                     # Ansible sends a body with every request, and only one task at a time can read the connection.
                     await response.call.body(response.call.limit)
-                if await (app.while_connected(relaying, receive) if looking else relaying()) is not False:
+                if await (app.while_connected(relaying, receive) if is_read else relaying()) is not False:
                     return None
             except NodeError as error:
                 return responses.failure(error, response.call.request)
             await app.node.store.barrier()
-            response = await app.answer(scope)
+            response = await app.handle(scope)
         return response
 
 
 class App(QuartTrio):
-    """The REST API application of one member. `hot` holds the fast-path routes, which need no task of their own."""
+    """The REST API application of one member. `fast_routes` holds the fast-path routes, which need no task of their
+    own.
+    """
 
     asgi_http_class = HTTPRequest
     asgi_websocket_class = WebsocketConnection
 
-    def __init__(self, parts: Parts, declarations: list[Route]) -> None:
+    def __init__(self, parts: Services, declarations: list[Route]) -> None:
         super().__init__("lxdnode.api", static_folder=None)
         self.parts = parts
         self.node = parts.node
-        self._slots = Slots()
-        self.links = Links(parts.node, self._slots)
-        self.ending = trio.Event()
+        self._slots = RequestLimiter()
+        self.links = ConnectionPool(parts.node, self._slots)
+        self.shutting_down = trio.Event()
         """Set at daemon shutdown, to cancel long-running requests."""
         self.declarations = declarations
-        self.hot = {one.path.encode(): one for one in declarations if one.hot}
-        self.turn = trio.Lock()
+        self.fast_routes = {one.path.encode(): one for one in declarations if one.hot}
+        self.untrusted_turn = trio.Lock()
         """Lock that untrusted clients acquire before each request.
 
         It changes hands once per event loop iteration, which spreads a burst of requests over many iterations.
@@ -125,7 +127,7 @@ class App(QuartTrio):
 
     def _register(self, route: Route) -> None:
         methods = [*METHODS, "HEAD"] if route.method == ANY else [route.method]
-        view: Any = partial(self._socket if route.websocket else self._answer, route)
+        view: Any = partial(self._socket if route.websocket else self._handle_route, route)
         self.add_url_rule(
             route.path,
             f"{route.method} {route.path}",
@@ -135,11 +137,11 @@ class App(QuartTrio):
             provide_automatic_options=False,
         )
 
-    def call(self, scope: Mapping[str, Any], arguments: Mapping[str, str]) -> Call:
+    def make_request(self, scope: Mapping[str, Any], arguments: Mapping[str, str]) -> ApiRequest:
         """Authenticate the request in an ASGI scope, and return the request object for its handler."""
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         caller = identify(self.node.trust, scope["state"]["peer"], headers)
-        return Call(
+        return ApiRequest(
             self.parts,
             caller,
             scope.get("method", "GET"),
@@ -150,22 +152,22 @@ class App(QuartTrio):
             arguments,
         )
 
-    def answer_hot(self, route: Route, scope: dict[str, Any]) -> Response:
+    def handle_fast(self, route: Route, scope: dict[str, Any]) -> Response:
         """Handle a request for a fast-path route synchronously."""
-        call = self.call(scope, {})
+        call = self.make_request(scope, {})
         try:
-            admit(call.caller, call.headers, route.guest)
+            authorize(call.caller, call.headers, route.guest)
             response = cast(Response, route.handler(call))
         except Exception as error:
             response = responses.failure(error, call.request)
         logger.debug("request answered", request=call.request, author=call.caller.author, status=response.status_code)
-        self.allow_origin(call.path, call.headers, response)
+        self.add_cors_headers(call.path, call.headers, response)
         return response
 
-    async def answer(self, scope: dict[str, Any]) -> Response:
+    async def handle(self, scope: dict[str, Any]) -> Response:
         """Route and handle a non-websocket request, bypassing Quart's request contexts and signals."""
         try:
-            with ungrouped():
+            with unwrap_exception_groups():
                 endpoint, arguments = self._paths.match(scope["path"], scope["method"])
                 view = cast(Callable[..., Awaitable[Response]], self.view_functions[endpoint])
                 return await view(scope, arguments)
@@ -174,28 +176,28 @@ class App(QuartTrio):
         except Exception as error:
             return responses.failure(error, f"{scope['method']} {scope['path']}")
 
-    async def _answer(self, route: Route, scope: dict[str, Any], arguments: Mapping[str, str]) -> Response:
+    async def _handle_route(self, route: Route, scope: dict[str, Any], arguments: Mapping[str, str]) -> Response:
         """Authorize a request, validate it, and run its handler, converting exceptions to error responses."""
-        call, begun, why = self.call(scope, arguments), trio.current_time(), ""
-        scope["lxdnode.body"].is_welcome = partial(self.node.trust.may_send, call.caller)
+        call, begun, why = self.make_request(scope, arguments), trio.current_time(), ""
+        scope["lxdnode.body"].is_authorized = partial(self.node.trust.may_proceed, call.caller)
         try:
-            if route.method != ANY and (refused := await self._refused(route, call)):
+            if route.method != ANY and (refused := await self._precheck(route, call)):
                 return refused
             if call.headers.get("content-type", "").startswith(_FORM) and _length(call.headers) in _FORM_SIZES:
                 call.form = form(await call.body()) or {}
             call.check_project()
             response = await self._run(route, call, scope["lxdnode.receive"])
-        except Elsewhere as elsewhere:
+        except OnOtherMember as elsewhere:
             response = forward(call, elsewhere.member)
         except Exception as error:
-            response, why = responses.failure(error, call.request), words_of(cause(error))
+            response, why = responses.failure(error, call.request), error_message(first_exception(error))
         if not isinstance(response, Forward):  # A forwarded request is logged by the member that handles it.
-            _tell(call, scope["raw_path"].decode("ascii"), response, trio.current_time() - begun, why)
+            _log_request(call, scope["raw_path"].decode("ascii"), response, trio.current_time() - begun, why)
         if call.stale is None or (route.method != "GET" and response.status_code < 400):
             return response  # The read was confirmed, or Raft validated the write's preconditions.
         return responses.mark_stale(response, call.stale)
 
-    async def _refused(self, route: Route, call: Call) -> Response | None:
+    async def _precheck(self, route: Route, call: ApiRequest) -> Response | None:
         """Check a request's authorization, method and headers. Return an early response, or None to proceed.
 
         Raises:
@@ -204,11 +206,11 @@ class App(QuartTrio):
         """
         is_known = call.caller.trusted or route.invited(call)
         try:
-            admit(call.caller, call.headers, route.guest or is_known)
+            authorize(call.caller, call.headers, route.guest or is_known)
         except Forbidden:
-            if not self.node.logins.decide(call.headers):
+            if not self.node.logins.applies_to(call.headers):
                 raise
-            return responses.login(*await self.node.logins.ask(call.headers))
+            return responses.login(*await self.node.logins.challenge(call.headers))
         if call.method == "HEAD":
             return _unknown_method("HEAD")
         if not is_known and "transfer-encoding" in call.headers:
@@ -221,16 +223,16 @@ class App(QuartTrio):
             )
         return None
 
-    async def _run(self, route: Route, call: Call, receive: Any) -> Response:
+    async def _run(self, route: Route, call: ApiRequest, receive: Any) -> Response:
         if route.hot:
             return cast(Response, route.handler(call))
         if route.long:
             response = await self.while_connected(partial(route.handler, call), receive)
             return response or responses.error(503, "the daemon is shutting down")
-        async with self._slots.take(call.caller) as slot:
-            if not self.node.trust.may_send(call.caller):  # Trust may have been revoked while waiting.
+        async with self._slots.acquire(call.caller) as slot:
+            if not self.node.trust.may_proceed(call.caller):  # Trust may have been revoked while waiting.
                 raise Forbidden
-            call.work_in(slot)
+            call.attach_slot(slot)
             return cast(Response, await route.handler(call))
 
     async def while_connected(self, function: Callable[[], Awaitable[T]], receive: Any) -> T | None:
@@ -240,16 +242,16 @@ class App(QuartTrio):
             while (await receive())["type"] != "http.disconnect":
                 pass
 
-        return await unless(function, gone, self.ending.wait)
+        return await run_until(function, gone, self.shutting_down.wait)
 
     async def _socket(self, route: Route, **arguments: str) -> Response | None:
         """Run a websocket route's handler. Errors become HTTP responses until the websocket has been accepted."""
-        call = self.call(cast(dict[str, Any], websocket.scope), arguments)
+        call = self.make_request(cast(dict[str, Any], websocket.scope), arguments)
         try:
-            admit(call.caller, call.headers, route.guest)
+            authorize(call.caller, call.headers, route.guest)
             call.socket = Socket(websocket._get_current_object())  # type: ignore[attr-defined]
-            if trusted := self.node.trust.judge(call.caller.peer, call.headers):
-                call.socket.need(trusted)  # The client may have become trusted since its connection was checked.
+            if trusted := self.node.trust.authenticate(call.caller.peer, call.headers):
+                call.socket.require_trust(trusted)  # The client may have become trusted since it connected.
             return cast(Response | None, await route.handler(call))
         except Exception as error:
             response = responses.failure(error, call.request)
@@ -268,7 +270,7 @@ class App(QuartTrio):
             if error.code == 404:
                 return responses.error(404, "not found")
             return responses.error(error.code or 500, error.description or error.name)
-        call = self.call(scope, {})
+        call = self.make_request(scope, {})
         if not call.caller.trusted:
             return responses.error(403, "not authorized")
         return responses.error(501, "not implemented") if method in METHODS else _unknown_method(method)
@@ -277,7 +279,7 @@ class App(QuartTrio):
         """Return an error response for an exception raised outside any handler."""
         return responses.failure(error, "request")
 
-    def allow_origin(self, path: str, headers: Mapping[str, str], response: Any) -> None:
+    def add_cors_headers(self, path: str, headers: Mapping[str, str], response: Any) -> None:
         """Add the configured CORS headers to a response, except on /internal paths."""
         if path.startswith("/internal"):
             return
@@ -290,7 +292,7 @@ class App(QuartTrio):
             response.headers["Access-Control-Allow-Credentials"] = "true"
 
 
-def _tell(call: Call, path: str, response: Response, seconds: float, why: str) -> None:
+def _log_request(call: ApiRequest, path: str, response: Response, seconds: float, why: str) -> None:
     """Log a finished request: changes at info level, status 500 as a warning, and everything else at debug level.
 
     Requests that start an operation are logged when the operation ends. `path` must still be percent-encoded, so that
@@ -307,7 +309,7 @@ def _tell(call: Call, path: str, response: Response, seconds: float, why: str) -
         tell("request refused", **summary, status=status, why=why)
 
 
-def create_app(parts: Parts) -> App:
+def create_app(parts: Services) -> App:
     """Create the API application with all routes, backed by the daemon's services."""
     return App(parts, routes.declarations())
 

@@ -17,29 +17,29 @@ import wsproto
 from quart.wrappers import Response
 from wsproto.events import AcceptConnection, CloseConnection, Ping, TextMessage
 
-from lxdnode.api import downloads
-from lxdnode.api.listener import accept, unix_peer
+from lxdnode.api import image_export
 from lxdnode.api.request import fields
+from lxdnode.api.server.listener import accept, unix_peer
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import to_host
-from lxdnode.drivers.host.parcels import Stream
-from lxdnode.drivers.runtime.inside import idmap_of
-from lxdnode.drivers.runtime.reach import reach
-from lxdnode.node.containers import cloud_init
-from lxdnode.node.containers.records import Devices, Expanded, expand
-from lxdnode.node.containers.running.live import TYPES, Live
+from lxdnode.drivers.linux.idmap import to_host
+from lxdnode.drivers.linux.scm_rights import Stream
+from lxdnode.drivers.lxc.blocking_io import run_blocking
+from lxdnode.drivers.lxc.procfs import idmap_of
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.http import h11_limits
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
+from lxdnode.node.instances import cloud_init
+from lxdnode.node.instances.records import Devices, Expanded, expand
+from lxdnode.node.instances.running.handle import DEVLXD_EVENT_TYPES, ContainerHandle
+from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.members.records import STANDALONE
-from lxdnode.node.members.rules import is_clustered, name_of
-from lxdnode.node.node import Node
-from lxdnode.node.wire import heads
-from lxdnode.node.wire.waiting import ungrouped
+from lxdnode.node.state import Node
+from lxdnode.node.trio_util import unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
-MOST_CONNECTIONS = 32
+MAX_CONNECTIONS = 32
 """Maximum concurrent connections per container, counted separately for root and for all other users.
 
 Beyond the limit, root's connections wait and other users' connections are closed.
@@ -47,31 +47,36 @@ Beyond the limit, root's connections wait and other users' connections are close
 _CHUNK = 4096
 """Bytes per read. Small, because one read may be processed without yielding and containers are untrusted."""
 _HEAD_LIMIT = 16 * 2**10
-_GONE = (trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError, wsproto.utilities.ProtocolError)
+_DISCONNECT_ERRORS = (
+    trio.BrokenResourceError,
+    trio.ClosedResourceError,
+    h11.ProtocolError,
+    wsproto.utilities.ProtocolError,
+)
 _JSON, _RAW, _TEXT = "application/json", "application/octet-stream", "text/plain; charset=utf-8"
 _STREAM_HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n"
 _READABLE = ("user.", "cloud-init.")
 """The prefixes of the configuration keys that a container can read."""
 
 
-class _Refused(Exception):
+class _HttpError(Exception):
     """Error response to a devlxd request, with an HTTP status and a plain-text message."""
 
-    def __init__(self, status: int, words: str) -> None:
-        super().__init__(words)
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
         self.status = status
 
 
-async def serve(node: Node, images: Images, id: str, live: Live) -> None:
+async def serve(node: Node, images: Images, id: str, live: ContainerHandle) -> None:
     """Serve the devlxd socket of the container `id` until cancelled."""
-    assert live.listening is not None
-    listening = trio.socket.from_stdlib_socket(live.listening)
-    for_root, for_others = trio.CapacityLimiter(MOST_CONNECTIONS), trio.CapacityLimiter(MOST_CONNECTIONS)
+    assert live.devlxd_socket is not None
+    listening = trio.socket.from_stdlib_socket(live.devlxd_socket)
+    for_root, for_others = trio.CapacityLimiter(MAX_CONNECTIONS), trio.CapacityLimiter(MAX_CONNECTIONS)
     root: int | None = None
     async with trio.open_nursery() as nursery:
         while True:
             if root is None:
-                root = await _root_of(id, live)
+                root = await _root_uid(id, live)
             accepted = await accept(listening)
             is_root = unix_peer(accepted).uid == root
             slots, stream = for_root if is_root else for_others, Stream(accepted)
@@ -81,10 +86,10 @@ async def serve(node: Node, images: Images, id: str, live: Live) -> None:
             await nursery.start(_Connection(node, images, id, live, stream, is_root).run, slots)
 
 
-async def _root_of(id: str, live: Live) -> int | None:
+async def _root_uid(id: str, live: ContainerHandle) -> int | None:
     """Return the host UID of a container's root user, or None if init's ID map is unreadable (e.g. after exit)."""
     try:
-        return to_host(await reach(id, idmap_of, live.running.init), 0, 0)[0]
+        return to_host(await run_blocking(id, idmap_of, live.running.init), 0, 0)[0]
     except (OSError, DriverError):
         return None
 
@@ -92,14 +97,16 @@ async def _root_of(id: str, live: Live) -> int | None:
 class _Connection:
     """One devlxd connection from inside a container."""
 
-    def __init__(self, node: Node, images: Images, id: str, live: Live, stream: Stream, is_root: bool) -> None:
+    def __init__(
+        self, node: Node, images: Images, id: str, live: ContainerHandle, stream: Stream, is_root: bool
+    ) -> None:
         self._node = node
         self._images = images
         self._id = id
         self._live = live
         self._stream = stream
         self._is_root = is_root
-        self._http = heads.Connection(h11.SERVER, _HEAD_LIMIT)
+        self._http = h11_limits.Connection(h11.SERVER, _HEAD_LIMIT)
         self._sending = trio.Lock()
 
     async def run(
@@ -113,21 +120,21 @@ class _Connection:
             async with slots:
                 task_status.started()
                 try:
-                    await self._answer_all()
-                except _GONE:
+                    await self._handle_requests()
+                except _DISCONNECT_ERRORS:
                     return
                 except Exception as error:
                     logger.error("devlxd request failed", container=self._live.running.name, exc_info=error)
 
-    async def _answer_all(self) -> None:
+    async def _handle_requests(self) -> None:
         try:
-            while await self._answer():
+            while await self._handle_request():
                 self._http.start_next_cycle()
         except h11.RemoteProtocolError:
             if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
                 await self._send(_text(400, "malformed HTTP request"))
 
-    async def _answer(self) -> bool:
+    async def _handle_request(self) -> bool:
         """Handle one devlxd request, and return whether the connection can be reused."""
         request = await self._next()
         if not isinstance(request, h11.Request):
@@ -138,29 +145,29 @@ class _Connection:
         try:
             self._check()
             if has_body:
-                raise _Refused(400, "requests must not have a body")
+                raise _HttpError(400, "requests must not have a body")
             if path == "/1.0/events":
-                await self._tell_events(request, headers, query)
+                await self._stream_events(request, headers, query)
                 return False
-            response = await self._find(unquote(path))
-        except _Refused as refused:
+            response = await self._route(unquote(path))
+        except _HttpError as refused:
             response = _text(refused.status, str(refused))
         await self._send(response)
         return self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
 
     def _check(self) -> None:
         if not self._is_root:
-            raise _Refused(401, "Access denied for non-root user")
+            raise _HttpError(401, "Access denied for non-root user")
         if is_false(self._container().config.get("security.devlxd")):
-            raise _Refused(403, "not authorized")
+            raise _HttpError(403, "not authorized")
 
     def _container(self) -> Expanded:
         try:
             return expand(self._node.store.view(), self._id)
         except NodeError:
-            raise _Refused(404, "not found") from None
+            raise _HttpError(404, "not found") from None
 
-    async def _find(self, path: str) -> Response:
+    async def _route(self, path: str) -> Response:
         """Return the response for a devlxd path. Every HTTP method is treated as GET."""
         container = self._container()
         config = container.config
@@ -184,19 +191,19 @@ class _Connection:
             return Response(text.encode(), 200, content_type=_RAW)
         if path.startswith("/1.0/images/") and path.endswith("/export"):
             return await self._export(config, path.removeprefix("/1.0/images/").removesuffix("/export"))
-        raise _Refused(404, "not found")
+        raise _HttpError(404, "not found")
 
     async def _export(self, config: Mapping[str, str], fingerprint: str) -> Response:
         """Export a public or cached image, identified by its full fingerprint (API extension `devlxd_images`)."""
         if not is_true(config.get("security.devlxd.images")):
-            raise _Refused(403, "not authorized")
+            raise _HttpError(403, "not authorized")
         image = self._node.store.view().get(IMAGES, fingerprint)
         if image is None or image.phase != "created" or not (image.public or image.cached):
-            raise _Refused(404, "not found")
+            raise _HttpError(404, "not found")
         try:
-            return await downloads.send(fingerprint, await self._images.provide(fingerprint), "")
+            return await image_export.send(fingerprint, await self._images.ensure_local(fingerprint), "")
         except NodeError as error:
-            raise _Refused(500, str(error)) from None
+            raise _HttpError(500, str(error)) from None
 
     async def _send(self, response: Response) -> None:
         headers = [(name.encode(), value.encode()) for name, value in response.headers.items()]
@@ -207,12 +214,12 @@ class _Connection:
                 await self._stream.send_all(self._http.send(h11.Data(data=chunk)) or b"")
         await self._stream.send_all(self._http.send(h11.EndOfMessage()) or b"")
 
-    async def _tell_events(self, request: h11.Request, headers: Mapping[str, str], query: str) -> None:
+    async def _stream_events(self, request: h11.Request, headers: Mapping[str, str], query: str) -> None:
         """Stream events for changed `user.*` keys and devices until the client disconnects or the container stops."""
         try:
-            types = frozenset((fields(query).get("type") or ",".join(TYPES)).split(","))
+            types = frozenset((fields(query).get("type") or ",".join(DEVLXD_EVENT_TYPES)).split(","))
         except Invalid as error:
-            raise _Refused(400, str(error)) from None
+            raise _HttpError(400, str(error)) from None
         if headers.get("upgrade", "").lower() == "websocket":
             await self._events_over_websocket(request, types)
         else:
@@ -220,7 +227,7 @@ class _Connection:
 
     async def _events_as_stream(self, types: frozenset[str]) -> None:
         """Send one JSON object per line. As in LXD, the body is not chunked and ends with the connection."""
-        with self._live.guest.listen(types) as events, ungrouped():
+        with self._live.devlxd_events.listen(types) as events, unwrap_exception_groups():
             await self._stream.send_all(_STREAM_HEAD)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._discard_until_closed, nursery.cancel_scope)
@@ -240,15 +247,15 @@ class _Connection:
             plain = [(b"host", b"lxd"), *(header for header in request.headers if header[0] != b"host")]
             socket.initiate_upgrade_connection(plain, request.target)
         except (wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
-            raise _Refused(400, str(error)) from None
-        with self._live.guest.listen(types) as events:
-            await self._tell(socket, AcceptConnection())
-            with ungrouped():  # Unwrap, so that a disconnect is not logged as an error.
+            raise _HttpError(400, str(error)) from None
+        with self._live.devlxd_events.listen(types) as events:
+            await self._send_websocket(socket, AcceptConnection())
+            with unwrap_exception_groups():  # Unwrap, so that a disconnect is not logged as an error.
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read_until_closed, socket, nursery.cancel_scope)
                     async for event in events:
-                        await self._tell(socket, TextMessage(msgspec.json.encode(event).decode()))
-                    await self._tell(socket, CloseConnection(1008, "too slow"))
+                        await self._send_websocket(socket, TextMessage(msgspec.json.encode(event).decode()))
+                    await self._send_websocket(socket, CloseConnection(1008, "too slow"))
                     nursery.cancel_scope.cancel()
 
     async def _read_until_closed(self, socket: wsproto.WSConnection, scope: trio.CancelScope) -> None:
@@ -258,7 +265,7 @@ class _Connection:
             for event in socket.events():
                 await trio.lowlevel.checkpoint()  # A frame can be as small as six bytes.
                 if isinstance(event, Ping | CloseConnection):
-                    await self._tell(socket, event.response())
+                    await self._send_websocket(socket, event.response())
                 if isinstance(event, CloseConnection):
                     scope.cancel()
             data = await self._stream.receive_some(_CHUNK)
@@ -266,7 +273,7 @@ class _Connection:
                 scope.cancel()
                 return
 
-    async def _tell(self, socket: wsproto.WSConnection, event: wsproto.events.Event) -> None:
+    async def _send_websocket(self, socket: wsproto.WSConnection, event: wsproto.events.Event) -> None:
         """Send one websocket message under a lock, because pongs and events come from different tasks."""
         async with self._sending:
             await self._stream.send_all(socket.send(event))
@@ -279,9 +286,9 @@ class _Connection:
 
 def _value(config: Mapping[str, str], key: str) -> str:
     if not key.startswith(_READABLE):
-        raise _Refused(403, "not authorized")
+        raise _HttpError(403, "not authorized")
     if key not in config:
-        raise _Refused(404, "not found")
+        raise _HttpError(404, "not found")
     return config[key]
 
 
@@ -294,8 +301,8 @@ def _devices(container: Expanded) -> Devices:
     return devices
 
 
-def _text(status: int, words: str) -> Response:
-    return Response(f"{words}\n".encode(), status, content_type=_TEXT)
+def _text(status: int, message: str) -> Response:
+    return Response(f"{message}\n".encode(), status, content_type=_TEXT)
 
 
 def _json(value: Any) -> Response:

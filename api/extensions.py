@@ -22,7 +22,7 @@ class Extension(msgspec.Struct, frozen=True):
     gaps: str = ""
 
 
-LEVEL = (
+BASELINE = (
     Extension("storage_zfs_remove_snapshots", "proven"),
     Extension("container_host_shutdown_timeout", "proven"),
     Extension("container_stop_priority", "proven"),
@@ -118,7 +118,7 @@ LEVEL = (
     Extension("pprof_http", "proven"),
 )
 """The baseline of 93 API extensions, in the order in which LXD lists them."""
-BEYOND = (
+ADDITIONAL = (
     # Current clients require it for every form of `lxc list`.
     Extension("api_filtering", "proven"),
     # Lets `lxc list` make one request instead of three per container.
@@ -163,6 +163,6 @@ BEYOND = (
     Extension("snapshot_expiry_creation", "proven"),
     Extension("cloud_init", "proven"),
 )
-EXTENSIONS = (*LEVEL, *BEYOND)
+EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]
 """The value of `api_extensions` in GET /1.0."""

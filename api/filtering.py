@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.node.errors import Invalid
 
-MOST_CHARACTERS, MOST_CLAUSES = 4096, 32
+MAX_CHARACTERS, MAX_CLAUSES = 4096, 32
 """Limits on the size of a filter. They keep filters cheap, since untrusted clients can filter public images."""
 _SLICE = 8
 """Objects to filter per event loop step. Each can take a third of a millisecond."""
@@ -28,19 +28,19 @@ class _Clause:
     field: str
     value: str
 
-    def holds(self, shown: Any) -> bool:
-        return _equals(_find(shown, self.field), self.value) != self.negated
+    def matches(self, data: Any) -> bool:
+        return _equals(_find(data, self.field), self.value) != self.negated
 
 
-async def chosen(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
+async def apply_filter(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
     """Return the items that match a filter expression, given (item, rendered object) pairs.
 
     Raises:
         Invalid: The filter is malformed.
     """
     matches, found = parse(text), []
-    for number, (one, shown) in enumerate(objects, 1):
-        if matches(shown):
+    for number, (one, data) in enumerate(objects, 1):
+        if matches(data):
             found.append(one)
         if number % _SLICE == 0:
             await trio.lowlevel.checkpoint()
@@ -53,34 +53,34 @@ def parse(text: str) -> Callable[[Any], bool]:
     Raises:
         Invalid: The filter is malformed.
     """
-    clauses = _clauses(_words(text))
+    clauses = _clauses(_tokenize(text))
 
     def matches(rendered: Any) -> bool:
-        shown = msgspec.to_builtins(rendered)
+        data = msgspec.to_builtins(rendered)
         result = True
         for clause in clauses:
-            holds = clause.holds(shown)
+            holds = clause.matches(data)
             result = result or holds if clause.joined_by_or else result and holds
         return result
 
     return matches
 
 
-def _words(text: str) -> list[str]:
-    if len(text) > MOST_CHARACTERS:
-        raise Invalid(f"Invalid filter: it has {len(text)} characters, but at most {MOST_CHARACTERS} are allowed")
+def _tokenize(text: str) -> list[str]:
+    if len(text) > MAX_CHARACTERS:
+        raise Invalid(f"Invalid filter: it has {len(text)} characters, but at most {MAX_CHARACTERS} are allowed")
     try:
         return shlex.split(text)
     except ValueError as error:
         raise Invalid(f"Invalid filter '{text}': {error}") from None
 
 
-def _clauses(words: list[str]) -> list[_Clause]:
+def _clauses(tokens: list[str]) -> list[_Clause]:
     clauses: list[_Clause] = []
-    rest = list(words)
+    rest = list(tokens)
     while rest:
-        if len(clauses) == MOST_CLAUSES:
-            raise Invalid(f"Invalid filter: it has more than {MOST_CLAUSES} clauses")
+        if len(clauses) == MAX_CLAUSES:
+            raise Invalid(f"Invalid filter: it has more than {MAX_CLAUSES} clauses")
         joined_by_or = False
         if clauses:
             joined_by_or = _take(rest, "and", "or") == "or"
@@ -95,22 +95,22 @@ def _clauses(words: list[str]) -> list[_Clause]:
 
 def _take(rest: list[str], *allowed: str) -> str:
     """Pop the next filter token, which must be one of `allowed` if any are given."""
-    word = rest.pop(0) if rest else ""
-    if not word or (allowed and word not in allowed):
+    token = rest.pop(0) if rest else ""
+    if not token or (allowed and token not in allowed):
         wanted = " or ".join(allowed) or "a field or a value"
-        raise Invalid(f"Invalid filter: expected {wanted}, found '{word}'")
-    return word
+        raise Invalid(f"Invalid filter: expected {wanted}, found '{token}'")
+    return token
 
 
-def _find(shown: Any, path: str) -> Any:
+def _find(data: Any, path: str) -> Any:
     """Return the value at a dotted path, or None. Keys may contain dots, so the longest matching key is used."""
     while path:
-        names = shown if isinstance(shown, Mapping) else ()
+        names = data if isinstance(data, Mapping) else ()
         name = max((one for one in names if f"{path}.".startswith(f"{one}.")), key=len, default=None)
         if name is None:
             return None
-        shown, path = shown[name], path[len(name) + 1 :]
-    return shown
+        data, path = data[name], path[len(name) + 1 :]
+    return data
 
 
 def _equals(found: Any, value: str) -> bool:

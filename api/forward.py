@@ -10,30 +10,37 @@ from quart.wrappers import Response
 from quart_trio.wrappers import TrioResponse
 
 from lxdnode.api import responses
-from lxdnode.api.access import OWN, identify, identity_headers
-from lxdnode.api.links import WINDOW, Broken, Link, Links
-from lxdnode.api.request import Body, Call
+from lxdnode.api.auth import IDENTITY_HEADERS, identify, identity_headers
+from lxdnode.api.member_connections import WINDOW, ConnectionBroken, ConnectionPool, MemberConnection
+from lxdnode.api.request import ApiRequest, Body
+from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.members.callers import Caller
-from lxdnode.node.node import Node
-from lxdnode.node.wire.waiting import unless
+from lxdnode.node.state import Node
+from lxdnode.node.trio_util import run_until
 
 _MISDIRECTED = 421
-_NOT_THERE = OWN | {"connection", "keep-alive", "proxy-connection", "te", "trailer", "expect"}
-_NOT_BACK = frozenset({"connection", "keep-alive", "date"})
+_DROPPED_REQUEST_HEADERS = IDENTITY_HEADERS | {
+    "connection",
+    "keep-alive",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "expect",
+}
+_DROPPED_RESPONSE_HEADERS = frozenset({"connection", "keep-alive", "date"})
 _FRAMING = frozenset({"content-length", "transfer-encoding"})
 
 
 class Forward(TrioResponse):
     """Placeholder response that tells the dispatcher to forward the request to another member."""
 
-    def __init__(self, call: Call, member: int) -> None:
+    def __init__(self, call: ApiRequest, member: int) -> None:
         super().__init__(b"", _MISDIRECTED)
         self.call = call
         self.member = member
 
 
-def forward(call: Call, member: int) -> Response:
+def forward(call: ApiRequest, member: int) -> Response:
     """Return the response with which a handler forwards its request to the member with ID `member`.
 
     The handler may have read the body but must not have changed anything. A request that was already forwarded gets
@@ -44,7 +51,7 @@ def forward(call: Call, member: int) -> Response:
     return Forward(call, member)
 
 
-class Elsewhere(Exception):
+class OnOtherMember(Exception):
     """Raised during a lookup to forward the request to the member that owns the object, like `forward`."""
 
     def __init__(self, member: int) -> None:
@@ -60,7 +67,7 @@ class Client(Protocol):
     def end(self) -> None: ...
 
 
-async def relay(links: Links, forwarded: Forward, scope: Mapping[str, Any], send: Any, last: bool) -> bool:
+async def relay(links: ConnectionPool, forwarded: Forward, scope: Mapping[str, Any], send: Any, last: bool) -> bool:
     """Send a request to the owning member and relay its response to the client.
 
     Only a GET is resent, and only if a reused connection closed without a response.
@@ -75,35 +82,37 @@ async def relay(links: Links, forwarded: Forward, scope: Mapping[str, Any], send
     for fresh in (False, True):
         async with links.open(forwarded.member, call.caller, fresh) as link:
             try:
-                away = partial(call.node.peers.wait_away, forwarded.member)
-                head = await unless(partial(_ask, link, _head(call, scope, body), body), away)
-            except Broken as broken:
+                wait_offline = partial(call.node.peers.wait_offline, forwarded.member)
+                head = await run_until(
+                    partial(_send_request, link, _request_head(call, scope, body), body), wait_offline
+                )
+            except ConnectionBroken as broken:
                 if link.reused and call.method == "GET":
                     continue
-                words = f"The connection to member {link.name} broke before it responded to {call.request}"
-                raise Unavailable(words + _advice(call)) from broken
+                message = f"The connection to member {link.name} broke before it responded to {call.request}"
+                raise Unavailable(message + _retry_hint(call)) from broken
             if head is None:
-                words = (
+                message = (
                     f"Member {link.name} is offline and did not respond to {call.request}: start it, or check "
                     "its network"
                 )
-                raise Unavailable(words + _advice(call))
+                raise Unavailable(message + _retry_hint(call))
             if head.status_code == _MISDIRECTED and not body.started and not last:
                 return False
             if head.status_code == 202:
-                await call.parts.feeds.until_ready(forwarded.member)
-            await _answer(link, head, send)
+                await call.parts.feeds.wait_until_ready(forwarded.member)
+            await _relay_response(link, head, send)
             return True
     raise AssertionError("a fresh connection is not reused")
 
 
-async def _ask(link: Link, head: h11.Request, body: Body) -> h11.Response:
+async def _send_request(link: MemberConnection, head: h11.Request, body: Body) -> h11.Response:
     """Send a forwarded request, and return the response's status and headers.
 
     An unread body is sent only after 100 Continue, so that a rejected request can be retried.
     """
-    if body.kept is not None or body.is_empty:
-        kept = [h11.Data(data=body.kept)] if body.kept else []
+    if body.buffered is not None or body.is_empty:
+        kept = [h11.Data(data=body.buffered)] if body.buffered else []
         await link.send(head, *kept, h11.EndOfMessage())
         return await _response(link)
     await link.send(head)
@@ -120,19 +129,19 @@ async def _ask(link: Link, head: h11.Request, body: Body) -> h11.Response:
         await link.send(h11.EndOfMessage())
 
     # The member may respond early and stop reading the body.
-    await unless(pass_on, listen)
+    await run_until(pass_on, listen)
     return answered[0] if answered else await _response(link)
 
 
-async def _response(link: Link) -> h11.Response:
+async def _response(link: MemberConnection) -> h11.Response:
     while not isinstance(event := await link.next(), h11.Response):
         pass
     return event
 
 
-async def _answer(link: Link, head: h11.Response, send: Any) -> None:
+async def _relay_response(link: MemberConnection, head: h11.Response, send: Any) -> None:
     """Relay a member's response to the client."""
-    headers = [(name, value) for name, value in head.headers if name.decode() not in _NOT_BACK]
+    headers = [(name, value) for name, value in head.headers if name.decode() not in _DROPPED_RESPONSE_HEADERS]
     await send({"type": "http.response.start", "status": head.status_code, "headers": headers})
     while not isinstance(event := await link.next(), h11.EndOfMessage):
         if isinstance(event, h11.Data):
@@ -140,19 +149,19 @@ async def _answer(link: Link, head: h11.Response, send: Any) -> None:
     await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-def _head(call: Call, scope: Mapping[str, Any], body: Body) -> h11.Request:
+def _request_head(call: ApiRequest, scope: Mapping[str, Any], body: Body) -> h11.Request:
     """Build the request line and headers of a forwarded request, with the caller's identity and body framing."""
     headers = _headers(call.caller, scope["headers"])
-    if body.kept is not None:
+    if body.buffered is not None:
         headers = [(name, value) for name, value in headers if name.decode() not in _FRAMING]
-        headers.append((b"content-length", str(len(body.kept)).encode()))
+        headers.append((b"content-length", str(len(body.buffered)).encode()))
     elif not body.is_empty:
         headers.append((b"expect", b"100-continue"))
     return h11.Request(method=call.method, target=_target(scope), headers=headers)
 
 
 def _headers(caller: Caller, raw: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    kept = [(name, value) for name, value in raw if name.decode().lower() not in _NOT_THERE]
+    kept = [(name, value) for name, value in raw if name.decode().lower() not in _DROPPED_REQUEST_HEADERS]
     return kept + identity_headers(caller)
 
 
@@ -161,12 +170,12 @@ def _target(scope: Mapping[str, Any]) -> bytes:
     return bytes(path + b"?" + query if query else path)
 
 
-def _advice(call: Call) -> str:
+def _retry_hint(call: ApiRequest) -> str:
     return "" if call.method == "GET" else ". Check whether the request took effect before repeating it"
 
 
 async def tunnel(
-    links: Links, member: int, caller: Caller, scope: Mapping[str, Any], client: Client, http: h11.Connection
+    links: ConnectionPool, member: int, caller: Caller, scope: Mapping[str, Any], client: Client, http: h11.Connection
 ) -> None:
     """Tunnel a client's websocket to `member`, copying bytes both ways until either side closes.
 
@@ -187,13 +196,13 @@ async def tunnel(
     client.end()
 
 
-async def _reject(link: Link, head: h11.Response, client: Client, http: h11.Connection) -> None:
+async def _reject(link: MemberConnection, head: h11.Response, client: Client, http: h11.Connection) -> None:
     """Relay a member's rejection of a websocket upgrade to the client."""
     data = bytearray()
     while not isinstance(event := await link.next(), h11.EndOfMessage):
         data += event.data
         if len(data) > WINDOW:
-            raise Broken(f"the response is larger than {WINDOW} bytes")
+            raise ConnectionBroken(f"the response is larger than {WINDOW} bytes")
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(data)).encode())]
     answer = h11.Response(status_code=head.status_code, headers=headers)
     parts = (answer, h11.Data(data=bytes(data)), h11.EndOfMessage())
@@ -201,7 +210,7 @@ async def _reject(link: Link, head: h11.Response, client: Client, http: h11.Conn
     client.end()
 
 
-async def _pump_out(client: Client, link: Link, first: bytes, scope: trio.CancelScope) -> None:
+async def _pump_out(client: Client, link: MemberConnection, first: bytes, scope: trio.CancelScope) -> None:
     data = first or await client.read()
     while data:
         await link.stream.send_all(data)
@@ -209,7 +218,7 @@ async def _pump_out(client: Client, link: Link, first: bytes, scope: trio.Cancel
     scope.cancel()
 
 
-async def _pump_back(client: Client, link: Link, scope: trio.CancelScope) -> None:
+async def _pump_back(client: Client, link: MemberConnection, scope: trio.CancelScope) -> None:
     data = link.connection.trailing_data[0] or await link.stream.receive_some(WINDOW)
     while data:
         await client.write(bytes(data))

@@ -13,25 +13,25 @@ from typing import Any, TypeVar, get_args, get_origin
 import msgspec
 import trio
 
-from lxdnode.api.access import Slot
+from lxdnode.api.auth import Slot
+from lxdnode.node.auth.identity import Caller
+from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed, TooLarge
-from lxdnode.node.members.callers import Caller
-from lxdnode.node.members.rules import targeted
-from lxdnode.node.members.trust import check_lasts
-from lxdnode.node.parts import Parts
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.members.db import resolve_target
+from lxdnode.node.services import Services
+from lxdnode.node.store.tables import Tx, View
 
 JSON_LIMIT = 4 * 2**20
 """Maximum size in bytes of a JSON body. Transactions are limited to 512 KiB, so more would be useless."""
-THREAD_FROM = 256 * 2**10
+THREAD_THRESHOLD = 256 * 2**10
 """JSON bodies of at least this many bytes are decoded in a thread, to avoid blocking the event loop."""
-GUEST_LIMIT = 32 * 2**10
+UNTRUSTED_JSON_LIMIT = 32 * 2**10
 """Maximum JSON body size for untrusted clients. Enough for a certificate, or a join request with a hundred pools."""
 BODY_TIMEOUT = 60.0
 """Timeout in seconds for reading a whole request body into memory."""
-MOST_FIELDS, MOST_CHARACTERS = 100, 4096
+MAX_FIELDS, MAX_VALUE_LENGTH = 100, 4096
 """Maximum number of form or query parameters, and maximum length of one value (which may be a path)."""
-STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+BAD_PERCENT_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 """Matches a percent sign that is not a valid escape. Python would accept these, at half a microsecond each."""
 
 _decoding = trio.CapacityLimiter(1)
@@ -41,7 +41,7 @@ Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 T = TypeVar("T")
 
 
-class ClientGone(NodeError):
+class ClientDisconnected(NodeError):
     """The client closed the connection before sending the complete request body."""
 
 
@@ -52,11 +52,11 @@ class Body:
         """Wrap an ASGI `receive` function. `length` is None for a chunked body."""
         self._receive = receive
         self._length = length
-        self._kept: bytes | None = None
+        self._buffered: bytes | None = None
         self._ended = False
         self.slot: Slot | None = None
         """The request's concurrency slot, which is released while waiting for the client."""
-        self.is_welcome: Callable[[], bool] = lambda: True
+        self.is_authorized: Callable[[], bool] = lambda: True
         """Checked for each chunk, because a client could delay its body until after its trust is revoked."""
         self.started = False
         """Whether streaming has begun, after which the request cannot be retried on another member."""
@@ -67,9 +67,9 @@ class Body:
         return self._length == 0
 
     @property
-    def kept(self) -> bytes | None:
+    def buffered(self) -> bytes | None:
         """The complete body if it has been buffered, otherwise None."""
-        return self._kept
+        return self._buffered
 
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self
@@ -80,18 +80,18 @@ class Body:
         This is not an async generator, which every caller would have to close when stopping early.
 
         Raises:
-            ClientGone: The client disconnected before the end of the body.
+            ClientDisconnected: The client disconnected before the end of the body.
             Forbidden: The client is no longer trusted.
         """
-        if self._kept is not None and not self.started:
+        if self._buffered is not None and not self.started:
             self.started = True
-            return self._kept
+            return self._buffered
         self.started = True
         while not self._ended:
             message = await self._pull()
             if message["type"] != "http.request":
-                raise ClientGone("the connection was closed before the body was complete")
-            if not self.is_welcome():
+                raise ClientDisconnected("the connection was closed before the body was complete")
+            if not self.is_authorized():
                 raise Forbidden
             self._ended = not message["more_body"]
             if message["body"]:
@@ -102,12 +102,12 @@ class Body:
     async def _pull(self) -> Mapping[str, Any]:
         if self.slot is None:
             return await self._receive()
-        async with self.slot.left():
+        async with self.slot.released():
             return await self._receive()
 
     def keep(self, data: bytes) -> None:
         """Buffer a body that was fully streamed, so that it can be read again or forwarded."""
-        self._kept, self.started = data, False
+        self._buffered, self.started = data, False
 
     async def read(self, limit: int) -> bytes:
         """Read and buffer the whole request body.
@@ -115,8 +115,8 @@ class Body:
         Raises:
             TooLarge: The body exceeds `limit` bytes. With a Content-Length, this is checked before reading.
         """
-        if self._kept is not None:
-            return self._kept
+        if self._buffered is not None:
+            return self._buffered
         if self._length is not None and self._length > limit:
             raise TooLarge(f"The request body has {self._length} bytes, but at most {limit} are allowed")
         data = bytearray()
@@ -137,7 +137,7 @@ async def decode(body: bytes, kind: type[T]) -> T:
     Raises:
         Invalid: The body is malformed or does not match the type.
     """
-    if len(body) < THREAD_FROM:
+    if len(body) < THREAD_THRESHOLD:
         return _decode(body, kind)
     return await trio.to_thread.run_sync(_decode, body, kind, limiter=_decoding)
 
@@ -147,7 +147,7 @@ def form(body: bytes) -> dict[str, str] | None:
 
     `curl -d` also labels JSON and files as forms.
     """
-    if body.lstrip()[:1] in (b"{", b"[") or STRAY.search(body):
+    if body.lstrip()[:1] in (b"{", b"[") or BAD_PERCENT_ESCAPE.search(body):
         return None
     try:
         return fields(body.decode("utf-8", "replace"))
@@ -162,12 +162,12 @@ def fields(text: str) -> dict[str, str]:
         Invalid: There are too many fields, or a value is too long.
     """
     try:
-        found = urllib.parse.parse_qs(text, keep_blank_values=True, max_num_fields=MOST_FIELDS)
+        found = urllib.parse.parse_qs(text, keep_blank_values=True, max_num_fields=MAX_FIELDS)
     except ValueError:
-        raise Invalid(f"The request has more than {MOST_FIELDS} parameters") from None
+        raise Invalid(f"The request has more than {MAX_FIELDS} parameters") from None
     for name, values in found.items():
-        if len(values[0]) > MOST_CHARACTERS:
-            raise Invalid(f"The parameter {name[:100]} has more than {MOST_CHARACTERS} characters")
+        if len(values[0]) > MAX_VALUE_LENGTH:
+            raise Invalid(f"The parameter {name[:100]} has more than {MAX_VALUE_LENGTH} characters")
     return {name: values[0] for name, values in found.items()}
 
 
@@ -176,19 +176,19 @@ def _decode(body: bytes, kind: type[T]) -> T:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as first:
         if b"null" not in body:
-            raise Invalid(_words(first)) from None
+            raise Invalid(_json_error_message(first)) from None
     except (msgspec.DecodeError, RecursionError) as fault:
-        raise Invalid(_words(fault)) from None
+        raise Invalid(_json_error_message(fault)) from None
     except UnicodeDecodeError:
         raise Invalid("json: a string is not valid UTF-8") from None
     try:
         return msgspec.convert(_zeroed(msgspec.json.decode(body), kind), kind)
     # The rest of the body may be invalid JSON.
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:
-        raise Invalid(_words(fault)) from None
+        raise Invalid(_json_error_message(fault)) from None
 
 
-def _words(fault: Exception) -> str:
+def _json_error_message(fault: Exception) -> str:
     """Return a JSON parser's error message with the prefix `json: `."""
     return f"json: {fault}"
 
@@ -235,12 +235,12 @@ CONTAINERS, INSTANCES = "/1.0/containers", "/1.0/instances"
 """The two equivalent URL prefixes of containers. Responses use the same prefix as the request."""
 
 
-class Call:
+class ApiRequest:
     """An API request as passed to a route handler."""
 
     def __init__(
         self,
-        parts: Parts,
+        parts: Services,
         caller: Caller,
         method: str,
         path: str,
@@ -301,14 +301,14 @@ class Call:
         except ValueError:
             raise Invalid(f"X-LXD-Node-Transaction: '{id}' is not a valid UUID") from None
 
-    def work_in(self, slot: Slot) -> None:
+    def attach_slot(self, slot: Slot) -> None:
         """Attach the request's concurrency slot, so that it is released while waiting for the body."""
         self._body.slot = slot
 
     @property
     def limit(self) -> int:
         """Maximum size in bytes of a buffered request body, which depends on whether the caller is trusted."""
-        return JSON_LIMIT if self.caller.trusted else GUEST_LIMIT
+        return JSON_LIMIT if self.caller.trusted else UNTRUSTED_JSON_LIMIT
 
     async def json(self, kind: type[T]) -> T:
         """Read the request body and decode it from JSON as `kind`.
@@ -331,7 +331,7 @@ class Call:
         """Iterate over the request body in chunks of at most 256 KiB, read from the connection on demand.
 
         Raises:
-            ClientGone: The client disconnected before the end of the body.
+            ClientDisconnected: The client disconnected before the end of the body.
         """
         return self._body
 
@@ -355,14 +355,14 @@ class Call:
             NodeError: No member has that name.
         """
         name = self.query.get("target", "")
-        return targeted(view, name) if name else None
+        return resolve_target(view, name) if name else None
 
     def other_target(self, view: View) -> int | None:
         """Return the ID of the member named by `?target`, or None if there is no target or it is this member."""
         number = self.target(view)
         return None if number == self.node.member else number
 
-    def match(self, etag: str) -> None:
+    def check_etag(self, etag: str) -> None:
         """Check the If-Match header against an object's current ETag.
 
         Both quoted (LXD 5.0) and unquoted (LXD 3.3) values are accepted.
@@ -374,23 +374,23 @@ class Call:
         if given and given != etag:
             raise PreconditionFailed(f"ETag doesn't match: {etag} vs {given}")
 
-    def match_early(self, etag: str) -> None:
+    def check_etag_early(self, etag: str) -> None:
         """Check the ETag before a transaction that will check it again.
 
         Skipped if the client sent a transaction ID, because an earlier attempt may itself have changed the ETag.
         """
         if self.transaction is None:
-            self.match(etag)
+            self.check_etag(etag)
 
-    async def transact(self, rule: Callable[[Draft], T], *, waits: bool = False) -> T:
+    async def transact(self, func: Callable[[Tx], T], *, waits: bool = False) -> T:
         """Commit a transaction on behalf of the caller, checking within it that the caller is still trusted."""
 
-        def checked(draft: Draft) -> T:
-            check_lasts(self.caller, draft)
-            return rule(draft)
+        def checked(tx: Tx) -> T:
+            check_still_trusted(self.caller, tx)
+            return func(tx)
 
         return await self.node.store.transact(
-            checked, author=self.caller.author, request=self.request, transaction=self.transaction, waits=waits
+            checked, requestor=self.caller.author, request=self.request, transaction=self.transaction, waits=waits
         )
 
     async def view(self) -> View:

@@ -103,12 +103,12 @@ def raw(
     return response
 
 
-def error(code: int, words: str) -> Response:
+def error(code: int, message: str) -> Response:
     """Return an LXD error response with the given status and message.
 
     It includes the empty fields of LXD 5.0.2, because current clients decode every response into one struct.
     """
-    body = {"type": "error", "status": "", "status_code": 0, "operation": "", "error_code": code, "error": words}
+    body = {"type": "error", "status": "", "status_code": 0, "operation": "", "error_code": code, "error": message}
     response = TrioResponse(encoder.encode(body | {"metadata": None}), code, content_type=JSON)
     response.headers["X-Content-Type-Options"] = "nosniff"
     return response
@@ -130,12 +130,12 @@ def mark_stale(response: Response, index: int) -> Response:
 
 def failure(exception: Exception, request: str) -> Response:
     """Convert a handler's exception to a response. Internal errors are also logged with their traceback."""
-    found = errors.cause(exception)
+    found = errors.first_exception(exception)
     if isinstance(found, errors.AlreadyDone):
         return empty()
-    if errors.is_fault(found):
+    if errors.is_internal_error(found):
         logger.error("request failed", request=request, exc_info=exception)
-    return error(code_of(found), errors.words_of(found))
+    return error(code_of(found), errors.error_message(found))
 
 
 def code_of(exception: BaseException) -> int:

@@ -7,9 +7,9 @@ from typing import Any, TypedDict, TypeVar, Unpack
 
 from quart.wrappers import Response
 
-from lxdnode.api.request import Call
+from lxdnode.api.request import ApiRequest
 
-Handler = Callable[[Call], Awaitable[Response] | Awaitable[None] | Response]
+Handler = Callable[[ApiRequest], Awaitable[Response] | Awaitable[None] | Response]
 """A route handler. Most are async and return a response; websocket handlers may return None, and fast-path ones are
 sync.
 """
@@ -36,9 +36,9 @@ class Route:
 
     method: str
     path: str
-    handler: Callable[[Call], Any]
+    handler: Callable[[ApiRequest], Any]
     guest: bool = False
-    invited: Callable[[Call], bool] = lambda call: False
+    invited: Callable[[ApiRequest], bool] = lambda call: False
     hot: bool = False
     websocket: bool = False
     long: bool = False
@@ -57,7 +57,7 @@ class Options(TypedDict, total=False):
     """Optional keyword arguments of the `route` decorator. See `Route` for their meaning."""
 
     guest: bool
-    invited: Callable[[Call], bool]
+    invited: Callable[[ApiRequest], bool]
     hot: bool
     websocket: bool
     long: bool

@@ -20,19 +20,19 @@ from typing import TypeVar
 
 import trio
 
-from lxdnode.drivers.complaints import Complaints
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime.process import Process, pids, start_time, words
+from lxdnode.drivers.lxc.process import Process, pids, read_strings, start_time
+from lxdnode.drivers.stderr_capture import StderrCapture
 
 T = TypeVar("T")
-_PATIENCE = 10.0
+_BUSY_TIMEOUT = 10.0
 """Seconds to keep retrying while a resource is busy."""
-_WORDS = 2000
+_MAX_ERROR_LENGTH = 2000
 """Maximum characters of stderr in an error message. Some commands print a full usage page."""
-_FULL = re.compile("No space left on device|Disk quota exceeded")
-_MARK = "LXD_NODE_WAITS"
+_DISK_FULL = re.compile("No space left on device|Disk quota exceeded")
+_OWNER_VARIABLE = "LXD_NODE_WAITS"
 """Environment variable that holds the PID and start time of the daemon that started a command."""
-_END_LIMIT = 5000
+_KILL_TIMEOUT_MS = 5000
 """Milliseconds to wait for a killed orphan to exit. It may be in a long system call."""
 
 
@@ -71,7 +71,7 @@ async def run(
                 **({"capture_stdout": True} if stdout is None else {"stdout": stdout}),
                 capture_stderr=True,
                 check=False,
-                env=environment if is_service else marked(environment),
+                env=environment if is_service else with_owner_marker(environment),
                 cwd=cwd,
                 start_new_session=True,
                 deliver_cancel=_kill,
@@ -79,11 +79,11 @@ async def run(
     except trio.TooSlowError:
         raise DriverError(f"{name} took more than {timeout:g} seconds and was killed") from None
     if done.returncode not in allowed:
-        raise DriverError(f"{name} failed: {_reason(done.stderr) or f'status {done.returncode}'}")
+        raise DriverError(f"{name} failed: {_error_message(done.stderr) or f'status {done.returncode}'}")
     return done.stdout or b""
 
 
-async def run_to_end(*argv: str | Path, name: str = "") -> bytes:
+async def run_uninterruptible(*argv: str | Path, name: str = "") -> bytes:
     """Run a command that must not be interrupted, because killing it would corrupt data.
 
     The command is shielded from cancellation, and the next daemon does not kill it as an orphan.
@@ -92,7 +92,9 @@ async def run_to_end(*argv: str | Path, name: str = "") -> bytes:
         return await run(*argv, name=name, is_service=True)
 
 
-async def patiently(work: Callable[[], Awaitable[T]], busy: re.Pattern[str], seconds: float = _PATIENCE) -> T:
+async def retry_while_busy(
+    work: Callable[[], Awaitable[T]], busy: re.Pattern[str], seconds: float = _BUSY_TIMEOUT
+) -> T:
     """Retry `work` for up to `seconds` while it raises a `DriverError` that matches `busy`.
 
     Devices stay busy briefly while the kernel unmounts a stopped container's file systems or udev probes a new device.
@@ -107,10 +109,10 @@ async def patiently(work: Callable[[], Awaitable[T]], busy: re.Pattern[str], sec
         await trio.sleep(0.2)
 
 
-def require(tool: str | Path) -> None:
+def require(executable: str | Path) -> None:
     """Raise `DriverError` if a command is not installed on this host."""
-    if shutil.which(tool) is None:
-        raise DriverError(f"{tool} is not installed on this host")
+    if shutil.which(executable) is None:
+        raise DriverError(f"{executable} is not installed on this host")
 
 
 @asynccontextmanager
@@ -137,13 +139,13 @@ async def running(
         DriverError: The command exited with a code that is not in `allowed`.
     """
     require(argv[0])
-    with Complaints() as complaints:
+    with StderrCapture() as stderr_capture:
         process = await trio.lowlevel.open_process(
             [str(word) for word in argv],
             stdin=subprocess.PIPE if stdin is None else stdin,
-            stdout=complaints.descriptor if stdout is None else stdout,
-            stderr=complaints.descriptor,
-            env=marked(os.environ if env is None else env),
+            stdout=stderr_capture.descriptor if stdout is None else stdout,
+            stderr=stderr_capture.descriptor,
+            env=with_owner_marker(os.environ if env is None else env),
             pass_fds=pass_fds,
             start_new_session=True,
         )
@@ -152,13 +154,13 @@ async def running(
                 await process.stdin.aclose()
             yield process
             if await process.wait() not in allowed:
-                text = _reason(complaints.heard())
+                text = _error_message(stderr_capture.output())
                 raise DriverError(f"{name} failed: {text or f'status {process.returncode}'}")
         finally:
-            await _end(process)
+            await _cleanup(process)
 
 
-async def _end(process: trio.Process) -> None:
+async def _cleanup(process: trio.Process) -> None:
     if process.returncode is None:
         await _kill(process)
     with trio.CancelScope(shield=True):
@@ -174,54 +176,54 @@ async def _kill(process: trio.Process) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def _reason(stderr: bytes | None) -> str:
+def _error_message(stderr: bytes | None) -> str:
     """Extract an error message from stderr.
 
     Long output is cut to its end, where the cause usually is. Disk-full errors are reduced to one line.
     """
     text = (stderr or b"").decode(errors="replace").strip()
-    full = _FULL.search(text)
-    return f"{full[0]}: free up disk space" if full else text[-_WORDS:]
+    full = _DISK_FULL.search(text)
+    return f"{full[0]}: free up disk space" if full else text[-_MAX_ERROR_LENGTH:]
 
 
-def marked(environment: Mapping[str, str]) -> dict[str, str]:
+def with_owner_marker(environment: Mapping[str, str]) -> dict[str, str]:
     """Return `environment` plus the marker that lets the next daemon kill the command as an orphan."""
-    return {**environment, _MARK: _own_mark()}
+    return {**environment, _OWNER_VARIABLE: _owner_marker()}
 
 
 @cache
-def _own_mark() -> str:
+def _owner_marker() -> str:
     return f"{os.getpid()}.{start_time(os.getpid())}"
 
 
-def end_orphans() -> None:
+def kill_orphans() -> None:
     """Kill commands left over from dead daemons on this host, including their children, and wait for them to exit.
 
     Blocks for a few milliseconds. Commands in other PID namespaces are skipped, because their daemon may be running in
     a container. Sandboxed children of an orphan are still killed.
     """
     orphans = list(_orphans())
-    started = _of_groups({process.pid for process in orphans})
+    started = _processes_in_groups({process.pid for process in orphans})
     ending = [process for process in (*orphans, *started) if process.signal(signal.SIGKILL)]
     for process in ending:
         ended = select.poll()
         ended.register(process.pidfd, select.POLLIN)
-        ended.poll(_END_LIMIT)
+        ended.poll(_KILL_TIMEOUT_MS)
 
 
 def _orphans() -> Iterator[Process]:
     for pid in pids():
         try:
-            waits = _daemon_of(pid)
-            if waits is not None and Process.find(*waits) is None:
+            owner = _daemon_of(pid)
+            if owner is not None and Process.find(*owner) is None:
                 process = Process.open(pid)
-                if process is not None and _daemon_of(pid) == waits:  # The PID has not been reused.
+                if process is not None and _daemon_of(pid) == owner:  # The PID has not been reused.
                     yield process
         except (OSError, ValueError):
             continue  # The process just exited, or the marker is not ours.
 
 
-def _of_groups(groups: Collection[int]) -> list[Process]:
+def _processes_in_groups(groups: Collection[int]) -> list[Process]:
     """Return the processes in the given process groups. Each command has its own group."""
     found = []
     for pid in pids():
@@ -237,9 +239,9 @@ def _daemon_of(pid: int) -> tuple[int, int] | None:
     Raises:
         OSError: The environment of the process cannot be read.
     """
-    for line in words(pid, "environ"):
+    for line in read_strings(pid, "environ"):
         name, _, value = line.partition(b"=")
-        if name == _MARK.encode():
+        if name == _OWNER_VARIABLE.encode():
             daemon, _, started = value.decode().partition(".")
             return int(daemon), int(started)
     return None

@@ -16,7 +16,7 @@ _FALSE = frozenset({"false", "0", "no", "off"})
 _DIGITS = re.compile(r"(\d{1,30})(.*)", re.DOTALL)
 _INTEGER = re.compile(r"[+-]?\d{1,30}")
 _INT64 = 1 << 63
-_MOST_CPU_PARTS = 1024
+_MAX_CPU_RANGES = 1024
 """Maximum entries in a CPU list. It may come from an untrusted backup and is parsed at every container start."""
 _PREFIXES = "kMGTPE"
 _BYTES = (
@@ -59,7 +59,7 @@ def parse_size(value: str) -> int:
     return _parse_scaled(value, _BYTES, lambda suffix: f"Invalid value: {value}")
 
 
-def show_size(count: int) -> str:
+def format_size(count: int) -> str:
     """Format a byte count with decimal units, as LXD does: `512B`, `1.20GB`."""
     if count < 1000:
         return f"{count}B"
@@ -141,8 +141,8 @@ def memory(value: str) -> None:
 
 def cpus(value: str) -> None:
     """Validate a CPU count or CPU list, such as `2`, `0-3`, `0,2` or `1-1`."""
-    if value.count(",") >= _MOST_CPU_PARTS:
-        raise ValueError(f"A CPU limit can list at most {_MOST_CPU_PARTS} CPUs or ranges. Use ranges such as 0-3")
+    if value.count(",") >= _MAX_CPU_RANGES:
+        raise ValueError(f"A CPU limit can list at most {_MAX_CPU_RANGES} CPUs or ranges. Use ranges such as 0-3")
     if value and not all(map(_is_cpus, value.split(","))):
         raise ValueError(f"Invalid CPU limit syntax: {value}")
 
@@ -184,14 +184,14 @@ def mac_address(value: str) -> None:
         raise ValueError("Invalid MAC address, must be 6 bytes of hex separated by colons")
 
 
-def between(name: str, least: int, most: int) -> Check:
+def between(name: str, minimum: int, maximum: int) -> Check:
     """Return a validator for an integer range. `name`, such as "MTU", appears in its error messages."""
 
     def check(value: str) -> None:
         if value and not re.fullmatch("[0-9]{1,9}", value):
             raise ValueError(f'Invalid {name} "{value}"')
-        if value and not least <= int(value) <= most:
-            raise ValueError(f'Out of {name} range ({least}-{most}) "{value}"')
+        if value and not minimum <= int(value) <= maximum:
+            raise ValueError(f'Out of {name} range ({minimum}-{maximum}) "{value}"')
 
     return check
 
@@ -243,11 +243,11 @@ def _parse_cidr(value: str, version: int, what: str) -> ipaddress.IPv4Interface 
     return parsed
 
 
-def or_words(check: Check, *words: str) -> Check:
+def or_keywords(check: Check, *keywords: str) -> Check:
     """Extend a validator to also accept keywords such as `none` or `auto`."""
 
     def either(value: str) -> None:
-        if value not in words:
+        if value not in keywords:
             check(value)
 
     return either
@@ -257,7 +257,7 @@ class InvalidKey(ValueError):
     """A configuration key is unknown or has an invalid value."""
 
 
-def filled(config: Mapping[str, str]) -> dict[str, str]:
+def without_empty(config: Mapping[str, str]) -> dict[str, str]:
     """Return a configuration without its empty values, which clients send to unset a key."""
     return {name: value for name, value in config.items() if value}
 

@@ -12,8 +12,8 @@ class DriverError(Exception):
     """An operation on this host failed. The message names the object and includes the underlying error."""
 
 
-def explain(error: OSError) -> str:
+def format_os_error(error: OSError) -> str:
     """Return an `OSError`'s message without the errno, followed by a remedy if one is known."""
-    words = error.strerror or str(error)
+    message = error.strerror or str(error)
     advice = _ADVICE.get(error.errno or 0)
-    return f"{words}: {advice}" if advice else words
+    return f"{message}: {advice}" if advice else message

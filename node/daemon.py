@@ -17,57 +17,58 @@ from pathlib import Path
 import structlog
 import trio
 
-from lxdnode.api import devlxd, protocol
+from lxdnode.api import devlxd
 from lxdnode.api.app import create_app
 from lxdnode.api.debug import server as debug
-from lxdnode.api.listener import Server, bind_unix, serve_unix
-from lxdnode.api.tls_listener import TlsListener
-from lxdnode.drivers.command import end_orphans
+from lxdnode.api.server import http11
+from lxdnode.api.server.listener import Server, bind_unix, serve_unix
+from lxdnode.api.server.tls_listener import TlsListener
+from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node import logging, memory
-from lxdnode.node.cluster import health, refetch, upgrade, voters
-from lxdnode.node.cluster.departure import Departure
+from lxdnode.node import garbage_collector, logging
+from lxdnode.node.cluster import health, resync, upgrade, voters
+from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
-from lxdnode.node.cluster.nouns import Nouns
+from lxdnode.node.cluster.orphans import Orphans
+from lxdnode.node.cluster.raft_supervisor import RaftSupervisor, RaftTask
 from lxdnode.node.cluster.recovery import Recovery
-from lxdnode.node.cluster.sessions import Follower, Sessions
-from lxdnode.node.cluster.unknown import Unknown
-from lxdnode.node.containers import logs
-from lxdnode.node.containers.containers import Containers
-from lxdnode.node.durable import Notes
-from lxdnode.node.errors import NodeError, Unavailable, cause
+from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.errors import NodeError, Unavailable, first_exception
 from lxdnode.node.history.history import History
+from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.updates import Updates
-from lxdnode.node.members import rules
+from lxdnode.node.instances import logs
+from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.members import db as member_db
 from lxdnode.node.members.peers import Peers, dial_raft
-from lxdnode.node.networks.networks import Networks
-from lxdnode.node.node import Node
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
-from lxdnode.node.operations.feeds import Feeds
 from lxdnode.node.operations.operations import Operations
-from lxdnode.node.parts import Parts
-from lxdnode.node.reconcile.loop import Loop
+from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.server.configuration import Configuration
-from lxdnode.node.server.description import Facts
 from lxdnode.node.server.endpoints import Endpoints, Listener
-from lxdnode.node.storage.storage import Storage
-from lxdnode.node.store.bookmark import read_bookmark
+from lxdnode.node.server.environment import HostInfo
+from lxdnode.node.services import Services
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.applied_index import read_watermark
 from lxdnode.node.store.store import Store
+from lxdnode.node.tls import keypair
+from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.version import VERSION
 from lxdnode.node.watchdog import watch_event_loop
-from lxdnode.node.wire import keypair
-from lxdnode.node.wire.keypair import KeyPair
-from lxdnode.raft import framing
-from lxdnode.raft.framing import Damaged, NewerFormat
-from lxdnode.raft.log import Log
+from lxdnode.raft.node import RaftNode
+from lxdnode.raft.storage import framing
+from lxdnode.raft.storage.framing import CorruptionError, NewerFormat
 
 logger = structlog.get_logger(__name__)
 
 TEST_OFF = "LXD_NODE_TEST_OFF"
 """Environment variable that lists database safety checks to disable. For tests only (scripts/chaos --off)."""
-DRAIN = 5.0
+DRAIN_TIMEOUT = 5.0
 """Seconds that in-flight requests get to finish at shutdown."""
 RESERVE = 2 * 1024 * 1024
 """Bytes of disk space reserved so that the daemon can start on a full disk."""
@@ -79,22 +80,22 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
     Raises:
         NodeError: The daemon could not start or failed.
     """
-    memory.return_freed()
+    garbage_collector.tune_malloc()
     events = Events()
     logging.configure(level, logfile, events.logging)
-    Log.off = frozenset(filter(None, os.environ.get(TEST_OFF, "").split(",")))
-    framing.compares = "checksums" not in Log.off
+    RaftNode.disabled_checks = frozenset(filter(None, os.environ.get(TEST_OFF, "").split(",")))
+    framing.verify_checksums = "checksums" not in RaftNode.disabled_checks
     os.umask(0o022)  # The inherited umask may be 077, but container root must traverse some of our directories.
     with suppress(PermissionError):  # May be denied in a user namespace.
         os.setgroups([])  # Supplementary groups must not apply when we open files for containers.
     directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-    _keep_or_spend_reserve(directory / "reserve")
-    _close_folders(directory)
-    logs.check_own(directory / "logs")
+    _manage_disk_reserve(directory / "reserve")
+    _restrict_directories(directory)
+    logs.check_dedicated_directory(directory / "logs")
     try:
         trio.run(_run_watched, _Daemon(directory, group, events))
     except (NodeError, ExceptionGroup) as error:
-        raise NodeError(_words(error)) from error
+        raise NodeError(_exit_message(error)) from error
 
 
 async def _run_watched(daemon: "_Daemon") -> None:
@@ -102,10 +103,13 @@ async def _run_watched(daemon: "_Daemon") -> None:
         await daemon.main()
 
 
-def _words(error: Exception) -> str:
-    """Return the message for the error that stopped the daemon. Unexpected errors are re-raised with their traceback."""
-    found = cause(error)
-    if not isinstance(found, NodeError | Damaged | DriverError | OSError):
+def _exit_message(error: Exception) -> str:
+    """Return the message for the error that stopped the daemon.
+
+    Unexpected errors are re-raised with their traceback.
+    """
+    found = first_exception(error)
+    if not isinstance(found, NodeError | CorruptionError | DriverError | OSError):
         raise found
     return str(found)
 
@@ -121,88 +125,88 @@ class _Daemon:
     async def main(self) -> None:
         """Open the database, start the API and the host services, and run until shutdown is requested."""
         listening = bind_unix(self._directory / "unix.socket", self._group)
-        _own_temporary_files(self._directory / "tmp")
+        _use_private_tmpdir(self._directory / "tmp")
         try:
             async with trio.open_nursery() as nursery:
-                own = keypair.load_or_make(self._directory, "server")
-                sessions = Sessions(self._directory, nursery, lambda number: self._dial(number))
+                own = keypair.load_or_generate(self._directory, "server")
+                sessions = RaftSupervisor(self._directory, nursery, lambda number: self._dial(number))
                 node = self._node(await self._open(sessions, own), own, nursery)
-                network = TlsListener(node.shown, node.own, node.authority)
-                parts = self._assemble(node, sessions, network)
-                server = Server(create_app(parts), protocol.serve)
-                sessions.followers = (
+                network = TlsListener(node.server_keypair, node.client_keypair, node.ca_certificate)
+                parts = self._build_services(node, sessions, network)
+                server = Server(create_app(parts), http11.serve)
+                sessions.tasks = (
                     *_followers(parts),
                     *(partial(self._on_host, follower) for follower in _host_followers(parts)),
-                    server.end_distrusted,
+                    server.close_revoked,
                     partial(debug.follow, node),
                 )
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
-                await self._until_told(node)
+                await self._wait_for_shutdown(node)
                 network.close(network.addresses)
-                await self._end(parts, server)
+                await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
         finally:
             (self._directory / "unix.socket").unlink(missing_ok=True)
 
-    def _node(self, opened: Log, own: KeyPair, nursery: trio.Nursery) -> Node:
+    def _node(self, opened: RaftNode, own: KeyPair, nursery: trio.Nursery) -> Node:
         """Build the daemon state that all services share."""
         store = Store(opened, opened.identity.member)
         self._peers = Peers(self._directory, store)
         view = store.view()
         shown = own
-        if rules.is_clustered(view):
-            shown = rules.shown_pair(view) or keypair.load(self._directory, "cluster") or own
+        if member_db.is_clustered(view):
+            shown = member_db.cluster_keypair(view) or keypair.load(self._directory, "cluster") or own
         else:
             keypair.remove(self._directory, "cluster")
-        found = rules.find_member(view, store.member)
+        found = member_db.find_member(view, store.member)
         incarnation = found.incarnation if found else 0
         operations = Operations(nursery, store.member, incarnation, self._events.operation)
         return Node(self._directory, store, own, shown, operations)
 
-    async def _open(self, sessions: Sessions, own: KeyPair) -> Log:
+    async def _open(self, sessions: RaftSupervisor, own: KeyPair) -> RaftNode:
         """Open this member's Raft log. If it is corrupt or missing, resynchronize it from other members if possible."""
-        place = refetch.place_of(Notes(self._directory / "notes"))
+        place = resync.load_membership(LocalState(self._directory / "notes"))
         try:
-            return await sessions.open(own, first=place is None, bookmark=read_bookmark(self._directory))
+            return await sessions.open(own, first=place is None, bookmark=read_watermark(self._directory))
         except NewerFormat:
             raise
-        except (Damaged, FileNotFoundError) as error:
+        except (CorruptionError, FileNotFoundError) as error:
             if place is not None:
-                with suppress(refetch.Removed):
-                    return await refetch.Refetch(self._directory, place, sessions).run(error)
+                with suppress(resync.Removed):
+                    return await resync.Resync(self._directory, place, sessions).run(error)
             raise NodeError(
                 f"The database in {self._directory}/raft is damaged: {error}. No other member has a copy: "
                 "move it aside, start lxd-node again, and restore a backup (lxd-node cluster restore). Data "
                 "on this host is kept and listed as unknown"
             ) from error
 
-    def _assemble(self, node: Node, sessions: Sessions, listener: Listener) -> Parts:
+    def _build_services(self, node: Node, sessions: RaftSupervisor, listener: Listener) -> Services:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = Containers(node, storage, networks, images)
-        nouns = Nouns(containers, images, storage, networks)
+        containers = ContainerManager(node, storage, networks, images)
+        resources = ResourceManagers(containers, images, storage, networks)
         configuration, endpoints = Configuration(node, listener), Endpoints(node, listener)
-        return Parts(
+        return Services(
             node=node,
-            facts=Facts(),
+            facts=HostInfo(),
             events=self._events,
-            feeds=Feeds(node.store, node.peers, self._events),
+            feeds=EventForwarder(node.store, node.peers, self._events),
             history=History(node.store, node.peers),
             configuration=configuration,
             endpoints=endpoints,
             images=images,
             downloads=downloads,
-            updates=Updates(node, images, downloads),
+            updates=ImageUpdater(node, images, downloads),
             storage=storage,
             networks=networks,
             containers=containers,
-            cluster=Membership(node, sessions, configuration, endpoints, nouns),
-            departure=Departure(node, sessions, endpoints, nouns),
-            recovery=Recovery(node, sessions, nouns),
-            unknown=Unknown(node, nouns),
+            cluster=Membership(node, sessions, configuration, endpoints, resources),
+            departure=ClusterLeave(node, sessions, endpoints, resources),
+            recovery=Recovery(node, sessions, resources),
+            unknown=Orphans(node, resources),
         )
 
     async def _dial(self, number: int) -> trio.abc.Stream:
@@ -213,27 +217,27 @@ class _Daemon:
         """
         if self._peers is None:
             raise OSError("this member is starting")
-        return await dial_raft(self._directory, partial(self._peers.reach, number))
+        return await dial_raft(self._directory, partial(self._peers.address_and_pins, number))
 
-    async def _start_host(self, parts: Parts, sessions: Sessions) -> None:
+    async def _start_host(self, parts: Services, sessions: RaftSupervisor) -> None:
         """Finish startup while the API is already serving: listen on the network, record the start, set up the host."""
-        await trio.to_thread.run_sync(end_orphans)
+        await trio.to_thread.run_sync(kill_orphans)
         await parts.endpoints.start()
         async with trio.open_nursery() as nursery:
             recorded = trio.Event()
             await nursery.start(self._record_start, parts.node, recorded)
-            sessions.follow()
-            await parts.node.bookmark.until_reached(recorded)
+            sessions.start_tasks()
+            await parts.node.watermark.wait_until_reached(recorded)
             self._host_may_change.set()
-            for noun in (parts.storage, parts.networks):
-                await noun.start()
-            nursery.start_soon(memory.collect)
+            for resource in (parts.storage, parts.networks):
+                await resource.start()
+            nursery.start_soon(garbage_collector.collect)
             serve_guest = partial(devlxd.serve, parts.node, parts.images)
             await nursery.start(parts.containers.run, recorded, serve_guest)
-            await parts.images.finish()
+            await parts.images.recover()
             parts.node.ready.set()
 
-    async def _on_host(self, follower: Follower, own: Log) -> None:
+    async def _on_host(self, follower: RaftTask, own: RaftNode) -> None:
         await self._host_may_change.wait()
         await follower(own)
 
@@ -244,84 +248,87 @@ class _Daemon:
 
         Reports itself started after the first attempt, so that host setup does not wait for unreachable members.
         """
-        said = ""
+        last_error = ""
         while True:
             try:
                 async with node.locks.hold("certificate", "start"):  # Starting discards any announced new key.
                     started = await node.store.transact(
-                        lambda draft: rules.start(draft, node.member, node.own, VERSION),
-                        author="daemon",
+                        lambda tx: member_db.record_start(tx, node.member, node.client_keypair, VERSION),
+                        requestor="daemon",
                         request="start",
                     )
             except Unavailable as error:
-                if str(error) != said:
+                if str(error) != last_error:
                     logger.warning("cannot record the daemon start in the database yet", error=str(error))
-                if not said:
+                if not last_error:
                     task_status.started()
-                said = str(error)
+                last_error = str(error)
                 await trio.sleep(0.2)
             else:
-                node.operations.belong_to(node.member, started.incarnation)
+                node.operations.set_identity(node.member, started.incarnation)
                 recorded.set()
-                if not said:
+                if not last_error:
                     task_status.started()
                 return
 
-    async def _until_told(self, node: Node) -> None:
+    async def _wait_for_shutdown(self, node: Node) -> None:
         """Wait for a termination signal or for `lxd-node shutdown`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_on_signal, node, nursery.cancel_scope.cancel)
             await node.shutdown.wait()
             nursery.cancel_scope.cancel()
 
-    async def _end(self, parts: Parts, server: Server) -> None:
-        """Shut down the daemon. SIGPWR and `shutdown` stop the containers first; SIGTERM and SIGINT leave them running."""
+    async def _shut_down(self, parts: Services, server: Server) -> None:
+        """Shut down the daemon.
+
+        SIGPWR and `shutdown` stop the containers first; SIGTERM and SIGINT leave them running.
+        """
         if parts.node.shutdown.is_set():
-            await parts.containers.boot.end_all()
+            await parts.containers.boot.stop_all()
             await parts.networks.shut_down()
-        await parts.node.log.hand_over()
-        await server.drain(DRAIN)
+        await parts.node.log.transfer_leadership()
+        await server.drain(DRAIN_TIMEOUT)
 
 
-def _followers(parts: Parts) -> tuple[Follower, ...]:
+def _followers(parts: Services) -> tuple[RaftTask, ...]:
     """Return the background tasks that follow the Raft log and may start before the host is set up."""
     node = parts.node
     return (
         partial(parts.events.follow, parts.history),
         parts.feeds.run,
-        parts.history.tend,
-        parts.departure.heed_removal,
-        parts.cluster.removals.end_removals,
-        partial(voters.keep, node, parts.cluster.removals),
-        partial(upgrade.keep, node),
+        parts.history.maintain,
+        parts.departure.watch_removal,
+        parts.cluster.removals.run_cleanup,
+        partial(voters.run, node, parts.cluster.removals),
+        partial(upgrade.run, node),
         health.watch_clocks,
         partial(health.watch_presence, node),
-        partial(refetch.keep_note, node.notes),
-        parts.endpoints.warn,
-        parts.endpoints.keep_key_apart,
-        Loop(parts.endpoints.reconcilers()).run,
-        node.arrears.run,
+        partial(resync.persist_membership, node.local_state),
+        parts.endpoints.warn_about_expiry,
+        parts.endpoints.rotate_shared_key,
+        ReconcileLoop(parts.endpoints.reconcilers()).run,
+        node.retry_queue.run,
     )
 
 
-def _host_followers(parts: Parts) -> tuple[Follower, ...]:
+def _host_followers(parts: Services) -> tuple[RaftTask, ...]:
     """Return the background tasks that change pools, networks, images or containers on this host."""
-    nouns = (parts.storage, parts.networks, parts.images, parts.containers)
+    resources = (parts.storage, parts.networks, parts.images, parts.containers)
     return (
-        Loop([reconciler for noun in nouns for reconciler in noun.reconcilers()]).run,
-        partial(parts.storage.fullness.watch, parts.node.ready),
-        parts.updates.keep,
-        parts.storage.tend,
+        ReconcileLoop([reconciler for resource in resources for reconciler in resource.reconcilers()]).run,
+        partial(parts.storage.usage_monitor.watch, parts.node.ready),
+        parts.updates.run,
+        parts.storage.finalize_abandoned,
         parts.storage.volumes.snapshots.expire,
         parts.containers.scheduler.run,
-        parts.storage.streams.bases.expire,
-        parts.networks.tend,
-        parts.networks.follow_hosts,
-        partial(parts.networks.repairs.follow, parts.containers.runner),
+        parts.storage.streams.move_cache.expire,
+        parts.networks.finalize_abandoned,
+        parts.networks.sync_static_leases,
+        partial(parts.networks.repairs.run, parts.containers.runner),
     )
 
 
-def _keep_or_spend_reserve(path: Path) -> None:
+def _manage_disk_reserve(path: Path) -> None:
     """Allocate the disk space reserve file, or delete it if the disk is nearly full.
 
     On a full XFS file system, the daemon could not even create its socket.
@@ -334,27 +341,27 @@ def _keep_or_spend_reserve(path: Path) -> None:
             os.posix_fallocate(file.fileno(), 0, RESERVE)
 
 
-def _close_folders(directory: Path) -> None:
+def _restrict_directories(directory: Path) -> None:
     """Create the state subdirectories and remove other users' access to them.
 
     They would otherwise be created implicitly with default permissions. A user who can list a directory can hold its
     lock indefinitely, by reading it into a buffer whose page fault never completes.
     """
     taken = {".": 0o006, "logs": 0o006, "networks": 0o006, "storage-pools": 0o006, "notes": 0o077, "security": 0o077}
-    for name, rights in taken.items():
+    for name, mask in taken.items():
         with suppress(OSError):  # The disk may be full.
             (folder := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
             mode = folder.lstat().st_mode
             # Leave shared directories alone: others may need them.
             if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:
-                folder.chmod(mode & ~rights)
+                folder.chmod(mode & ~mask)
 
 
-def _own_temporary_files(folder: Path) -> None:
+def _use_private_tmpdir(directory: Path) -> None:
     """Use a private directory for temporary files, deleting any left by a killed daemon."""
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(mode=0o700)
-    tempfile.tempdir = str(folder)
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(mode=0o700)
+    tempfile.tempdir = str(directory)
 
 
 async def _on_signal(node: Node, end: Callable[[], None]) -> None:

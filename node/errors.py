@@ -3,7 +3,7 @@
 Each message should name the object and the remedy. Messages that clients parse use LXD's wording.
 """
 
-from lxdnode.drivers.errors import DriverError, explain
+from lxdnode.drivers.errors import DriverError, format_os_error
 
 
 class NodeError(Exception):
@@ -58,27 +58,27 @@ class AlreadyDone(NodeError):
     """The client's transaction ID was already committed, so the repeated request counts as a success."""
 
 
-def cause(error: BaseException) -> BaseException:
+def first_exception(error: BaseException) -> BaseException:
     """Unwrap nested exception groups and return the first exception inside."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
-def is_fault(error: BaseException) -> bool:
+def is_internal_error(error: BaseException) -> bool:
     """Return whether an exception indicates a bug in lxd-node rather than an expected daemon, driver or OS error."""
     return not isinstance(error, NodeError | DriverError | OSError)
 
 
-def words_of(error: BaseException, work: str = "") -> str:
+def error_message(error: BaseException, work: str = "") -> str:
     """Return the client-facing message for an exception.
 
     Internal errors get a generic message. OS errors omit the errno, and are prefixed with the file name or else with
     `work`. Undecodable bytes become `?`, because JSON cannot carry them.
     """
-    if is_fault(error):
+    if is_internal_error(error):
         return "Internal error in lxd-node: see the log of this server for details"
-    words = str(error) or type(error).__name__
+    message = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.strerror:
-        words = ": ".join(str(part) for part in (error.filename or work, explain(error)) if part)
-    return words.encode(errors="replace").decode()
+        message = ": ".join(str(part) for part in (error.filename or work, format_os_error(error)) if part)
+    return message.encode(errors="replace").decode()

@@ -16,23 +16,23 @@ _SECRET = re.compile(r"(?<=[?&]secret=)\w+")
 
 def configure(level: str, logfile: str | None, listeners: Processor) -> None:
     """Set up logging at `level` (debug, info or warning). `listeners` receives all records regardless of level."""
-    least = getattr(logging, level.upper())
+    min_level = getattr(logging, level.upper())
     out = os.open(logfile, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640) if logfile else sys.stderr.fileno()
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
             listeners,
-            _from(least),
+            _level_filter(min_level),
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
             structlog.dev.ConsoleRenderer(colors=os.isatty(out)),
         ],
-        logger_factory=structlog.WriteLoggerFactory(cast(TextIO, _Out(out))),
+        logger_factory=structlog.WriteLoggerFactory(cast(TextIO, _LogOutput(out))),
         cache_logger_on_first_use=True,
     )
 
 
-class _Out:
+class _LogOutput:
     """Log output that redacts secrets and ignores write errors, so that a full disk does not fail the caller."""
 
     def __init__(self, descriptor: int) -> None:
@@ -46,9 +46,9 @@ class _Out:
         """Do nothing: writes are unbuffered."""
 
 
-def _from(least: int) -> Processor:
+def _level_filter(min_level: int) -> Processor:
     def drop_lower(_logger: object, method: str, record: structlog.typing.EventDict) -> structlog.typing.EventDict:
-        if getattr(logging, str(record["level"]).upper(), logging.ERROR) < least:
+        if getattr(logging, str(record["level"]).upper(), logging.ERROR) < min_level:
             raise structlog.DropEvent
         return record
 

@@ -2,5 +2,5 @@
 
 VERSION = "0.1.0"
 """The lxd-node release, as reported by each member."""
-API_LEVEL = "5.0.2"
+LXD_VERSION = "5.0.2"
 """The LXD release whose messages and status codes are emulated. Terraform and Juju reject servers below 5.0.0."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 
-class LogError(Exception):
+class RaftError(Exception):
     """Base class of Raft errors.
 
     Where a subclass guarantees that a transaction was not proposed, that covers only the failed call. An earlier
@@ -11,7 +11,7 @@ class LogError(Exception):
     """
 
 
-class NotProposed(LogError):
+class NotProposed(RaftError):
     """The transaction was not proposed because there is no quorum. `missing` lists the unreachable voters' IDs."""
 
     def __init__(self, missing: Sequence[int], why: str = "no quorum: a majority of the voters is unreachable") -> None:
@@ -20,14 +20,14 @@ class NotProposed(LogError):
         super().__init__(f"{why} (missing members: {names})" if names else why)
 
 
-class DiskFull(LogError):
+class DiskFull(RaftError):
     """The transaction was not proposed because this member's disk is full."""
 
     def __init__(self) -> None:
         super().__init__("the disk of this member is full")
 
 
-class Outdated(LogError):
+class Outdated(RaftError):
     """The transaction was not proposed because this daemon is too old for the cluster.
 
     A committed entry requires schema version `needed`. The member stops applying entries until it is upgraded.
@@ -40,14 +40,14 @@ class Outdated(LogError):
         )
 
 
-class Superseded(LogError):
+class Superseded(RaftError):
     """The transaction was not proposed because a cluster recovery excluded this member."""
 
     def __init__(self) -> None:
         super().__init__("the cluster was recovered without this member")
 
 
-class OutcomeUnknown(LogError):
+class OutcomeUnknown(RaftError):
     """The transaction was proposed, but its outcome did not arrive in time. Retrying with the same ID is safe."""
 
     def __init__(self, transaction: str) -> None:
@@ -55,7 +55,7 @@ class OutcomeUnknown(LogError):
         super().__init__(f"outcome unknown, transaction {transaction}")
 
 
-class Stale(LogError):
+class Stale(RaftError):
     """The leader did not confirm a read in time, so the local state at log index `index` may be out of date."""
 
     def __init__(self, index: int) -> None:
@@ -63,7 +63,7 @@ class Stale(LogError):
         super().__init__(f"no response from the leader; the local database is at index {index}")
 
 
-class TooLarge(LogError):
+class TooLarge(RaftError):
     """A transaction exceeds the size limit.
 
     `object` is its largest record, as table/group/name. `size` and `limit` are in bytes.
@@ -74,9 +74,9 @@ class TooLarge(LogError):
         super().__init__(f"the change to {object} is too large: {size} bytes, but a transaction is limited to {limit}")
 
 
-class MembershipRefused(LogError):
+class MembershipRefused(RaftError):
     """The requested cluster membership change is not allowed. The message gives the reason."""
 
 
-class HelloRefused(LogError):
+class HandshakeRejected(RaftError):
     """The Raft handshake failed because the peer has an unexpected cluster ID, epoch or member ID."""

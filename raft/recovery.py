@@ -12,16 +12,25 @@ from typing import NoReturn
 
 import msgspec
 
-from lxdnode.raft import archive, segments, snapshot
-from lxdnode.raft.archive import Archived, Chunk
-from lxdnode.raft.disk import Directory, Disk, is_full
-from lxdnode.raft.framing import Damaged, NewerFormat
-from lxdnode.raft.journal import Head, Identity, Journal
-from lxdnode.raft.snapshot import UNFINISHED, SnapshotHead, name_of
-from lxdnode.raft.state import Applied, State, apply
-from lxdnode.raft.transaction import LEVEL, Members, Transaction, encode, level_of, pack, unpack
+from lxdnode.raft.fsm.state import ApplyResult, State, apply
+from lxdnode.raft.fsm.transaction import (
+    SCHEMA_VERSION,
+    Members,
+    Transaction,
+    encode,
+    pack,
+    required_schema_version,
+    unpack,
+)
+from lxdnode.raft.history import files as history_files
+from lxdnode.raft.history.files import Chunk, HistoryEntry
+from lxdnode.raft.storage import snapshot_file, wal
+from lxdnode.raft.storage.disk import Directory, Disk, is_full
+from lxdnode.raft.storage.framing import CorruptionError, NewerFormat
+from lxdnode.raft.storage.log import Identity, RaftLog, SegmentHeader
+from lxdnode.raft.storage.snapshot_file import TEMP_NAME, SnapshotHeader, name_of
 
-SPARE = 8 * 1024 * 1024  # Free bytes to leave when copying the history, so the new epoch can accept writes.
+MIN_FREE_BYTES = 8 * 1024 * 1024  # Free bytes to leave when copying the history, so the new epoch can accept writes.
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -48,7 +57,7 @@ class Contents:
     tail: tuple[Chunk, ...] = ()
 
 
-class _Reader:
+class _ReadOnlyDisk:
     """Read-only `Disk` for a directory that a running daemon may be using."""
 
     def __init__(self, path: Path) -> None:
@@ -68,7 +77,7 @@ class _Reader:
     def _refuse(self, name: str, *_: object) -> NoReturn:
         raise PermissionError(f"{name} is opened read-only")
 
-    append = truncate = sync = renew = publish = release = remove = _refuse
+    append = truncate = sync = rewrite_and_sync = publish = release = remove = _refuse
 
     def close(self) -> None:
         """Do nothing: no files are kept open."""
@@ -79,32 +88,33 @@ def read(directory: Path) -> Contents:
 
     Raises:
         FileNotFoundError: The directory contains no Raft log.
-        Damaged: The files are corrupt. The message describes how to recover.
+        CorruptionError: The files are corrupt. The message describes how to recover.
     """
-    disk = _Reader(directory)
-    journal, _files = segments.load(disk)
+    disk = _ReadOnlyDisk(directory)
+    journal, _files = wal.load(disk)
     state = State(index=journal.base)
-    if (found := snapshot.load(disk, journal)) is not None:
+    if (found := snapshot_file.load(disk, journal)) is not None:
         _name, head, state = found
         journal.align(head.index, head.term, head.members)
-    known = next((page[-1].index for page in archive.backwards(disk, lenient=True) if page), 0)
-    after, at, told = max(known, state.index), 0.0, list[Archived]()
+    known = next((page[-1].index for page in history_files.read_newest_first(disk, lenient=True) if page), 0)
+    after, at, told = max(known, state.index), 0.0, list[HistoryEntry]()
     for command, applied in _replay(journal, state):
         state, at = applied.state, max(at, applied.at)
         if applied.replaced and state.index > known:
-            told.append(Archived(state.index, command, applied.replaced))
+            told.append(HistoryEntry(state.index, command, applied.replaced))
     position = Position(journal.last_term, journal.last)
     tail = (Chunk(after, state.index, at, tuple(told)),) if state.index > after else ()
     return Contents(journal.identity, position, journal.commit, state, disk, tail)
 
 
-def _replay(journal: Journal, state: State) -> Iterator[tuple[bytes, Applied]]:
+def _replay(journal: RaftLog, state: State) -> Iterator[tuple[bytes, ApplyResult]]:
     """Apply the log entries that follow `state`, yielding each command with its result."""
     for command, index, _term in journal.entries(state.index + 1, journal.last):
-        if level_of(command) > LEVEL:
-            needed = level_of(command)
+        if required_schema_version(command) > SCHEMA_VERSION:
+            needed = required_schema_version(command)
             raise NewerFormat(
-                f"log entry {index} requires schema version {needed}, but this version of lxd-node supports {LEVEL}",
+                f"log entry {index} requires schema version {needed}, "
+                f"but this version of lxd-node supports {SCHEMA_VERSION}",
                 needed,
             )
         applied = apply(state, index, unpack(command).transactions)
@@ -116,25 +126,25 @@ def read_backup(data: bytes) -> Contents:
     """Decode and verify a database backup.
 
     Raises:
-        Damaged: The data is not a backup, or is incomplete.
+        CorruptionError: The data is not a backup, or is incomplete.
     """
     try:
-        head, state = snapshot.decode(data, "the backup")
+        head, state = snapshot_file.decode(data, "the backup")
     except msgspec.DecodeError as error:
-        raise Damaged(f"not a valid database backup: {error}") from error
+        raise CorruptionError(f"not a valid database backup: {error}") from error
     return Contents(head.identity, Position(head.term, head.index), head.index, state)
 
 
-def back_up(identity: Identity, journal: Journal, state: State) -> Iterator[bytes]:
+def back_up(identity: Identity, journal: RaftLog, state: State) -> Iterator[bytes]:
     """Encode a database state as a backup for `read_backup`, yielding after about each millisecond of work."""
     term = journal.term_at(state.index)
     assert term is not None, "the Raft log contains the last applied entry"
-    return snapshot.encode(
-        SnapshotHead(identity, state.index, term, journal.members_at(state.index), state.level), state
+    return snapshot_file.encode(
+        SnapshotHeader(identity, state.index, term, journal.members_at(state.index), state.level), state
     )
 
 
-def renew(target: Path, contents: Contents, epoch: int, change: Transaction) -> None:
+def start_new_epoch(target: Path, contents: Contents, epoch: int, change: Transaction) -> None:
     """Create a Raft log for a new epoch in `target`, with the member that owns `contents` as the only voter.
 
     Members of older epochs can no longer connect to it.
@@ -153,39 +163,41 @@ def renew(target: Path, contents: Contents, epoch: int, change: Transaction) -> 
     term, members = contents.position.term + 1, Members((identity.member,))
     disk = Directory(target)
     try:
-        for frame in snapshot.encode(SnapshotHead(identity, index, term, members, applied.state.level), applied.state):
-            disk.append(UNFINISHED, frame)
-        disk.publish(UNFINISHED, name_of(index))
-        segments.Segments.create(disk, Head(identity, index, term, members, term, None))
+        for frame in snapshot_file.encode(
+            SnapshotHeader(identity, index, term, members, applied.state.level), applied.state
+        ):
+            disk.append(TEMP_NAME, frame)
+        disk.publish(TEMP_NAME, name_of(index))
+        wal.WriteAheadLog.create(disk, SegmentHeader(identity, index, term, members, term, None))
         _write_history(disk, contents, Chunk(index - 1, index, change.at, (_archived(index, change, applied),)))
     finally:
         disk.close()
 
 
-def _archived(index: int, change: Transaction, applied: Applied) -> Archived:
-    return Archived(index, pack([encode(change)], change.level), applied.replaced)
+def _archived(index: int, change: Transaction, applied: ApplyResult) -> HistoryEntry:
+    return HistoryEntry(index, pack([encode(change)], change.level), applied.replaced)
 
 
 def _write_history(disk: Directory, contents: Contents, last: Chunk) -> None:
     """Copy the old database's history up to the recovered state, then append the recovery change `last`."""
-    files = archive.Files(disk)
-    pages = archive.forwards(contents.disk, 0, lenient=True) if contents.disk else iter(())
-    before = (archive.clip(page, 0, contents.state.index) for page in pages)
+    files = history_files.HistoryFiles(disk)
+    pages = history_files.read_oldest_first(contents.disk, 0, lenient=True) if contents.disk else iter(())
+    before = (history_files.clip(page, 0, contents.state.index) for page in pages)
     for chunks in chain(before, [[*contents.tail, last]]):
         _write_what_fits(disk, files, deque(chunks))
 
 
-def _write_what_fits(disk: Directory, files: archive.Files, chunks: deque[Chunk]) -> None:
+def _write_what_fits(disk: Directory, files: history_files.HistoryFiles, chunks: deque[Chunk]) -> None:
     """Write history chunks. If disk space is low, delete older history, and failing that, skip the chunks.
 
     Nothing is lost, because the old database is kept.
     """
     for _ in range(2):
         try:
-            if disk.free >= SPARE + sum(len(archive.encode(chunk)) for chunk in chunks):
+            if disk.free >= MIN_FREE_BYTES + sum(len(history_files.encode(chunk)) for chunk in chunks):
                 files.write(chunks, sync=True)
                 return
         except OSError as error:
             if not is_full(error):
                 raise
-        files.shed()
+        files.free_space()

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Self
 
-from lxdnode.raft.driver import Driver
-from lxdnode.raft.transaction import Members
+from lxdnode.raft.consensus.raw_node import RawNode
+from lxdnode.raft.fsm.transaction import Members
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Status:
     held: dict[int, int]
 
     @classmethod
-    def of(cls, driver: Driver, *, is_cramped: bool = False) -> Self:
+    def from_node(cls, driver: RawNode, *, is_low_on_space: bool = False) -> Self:
         core, journal = driver.core, driver.journal
         return cls(
             member=driver.identity.member,
@@ -47,10 +47,10 @@ class Status:
             last=journal.last,
             members=journal.members,
             connected=tuple(sorted(driver.connected)),
-            missing=driver.missing,
+            missing=driver.unreachable_voters,
             removed=driver.halt.removed,
             needs_level=driver.halt.needs_level,
             superseded=driver.halt.superseded,
-            disk_full=is_cramped or driver.disk_full or driver.receiver.unfit > core.applied,
-            held={member: core.match(member) for member in journal.members.all},
+            disk_full=is_low_on_space or driver.disk_full or driver.receiver.no_space_index > core.applied,
+            held={member: core.match_index(member) for member in journal.members.all},
         )

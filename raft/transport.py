@@ -12,9 +12,9 @@ from contextlib import suppress
 import msgspec
 import trio
 
-from lxdnode.raft.core import Message
-from lxdnode.raft.errors import HelloRefused
-from lxdnode.raft.journal import Identity
+from lxdnode.raft.consensus.pysyncobj_adapter import Message
+from lxdnode.raft.errors import HandshakeRejected
+from lxdnode.raft.storage.log import Identity
 
 Dial = Callable[[int], Awaitable[trio.abc.Stream]]
 
@@ -22,14 +22,14 @@ FRAME_LIMIT = 8 * 1024 * 1024
 # Frame limit for removed members: decoding 8 MB of `[[], [] ...` blocks the event loop for seconds.
 HELLO_LIMIT = 4 * 1024
 BACKLOG_LIMIT = 32 * 1024 * 1024
-PING = 0.7  # Seconds between pings on an idle connection.
-SILENCE = 2.5  # Seconds without data after which a connection is considered dead.
-CONNECT = 3.0  # Timeout in seconds for connecting and for the handshake.
+PING_INTERVAL = 0.7  # Seconds between pings on an idle connection.
+IDLE_TIMEOUT = 2.5  # Seconds without data after which a connection is considered dead.
+CONNECT_TIMEOUT = 3.0  # Timeout in seconds for connecting and for the handshake.
 REDIAL = 0.1, 2.0  # Initial and maximum reconnect delay in seconds.
-PATIENCE = 1.5  # The lower member ID dials first. The higher one waits this many seconds.
-ARRIVAL = 0.2  # Shorter wait after startup, when the peer's backoff may be long.
+PASSIVE_DIAL_DELAY = 1.5  # The lower member ID dials first. The higher one waits this many seconds.
+STARTUP_DIAL_DELAY = 0.2  # Shorter wait after startup, when the peer's backoff may be long.
 
-FAREWELL = 1.0  # Seconds to keep a removed member's connection open so that it can be notified.
+REMOVAL_GRACE = 1.0  # Seconds to keep a removed member's connection open so that it can be notified.
 
 _LENGTH = struct.Struct(">I")
 _encoder = msgspec.msgpack.Encoder()
@@ -39,7 +39,7 @@ BROKEN = (
     trio.BrokenResourceError,
     trio.ClosedResourceError,
     trio.TooSlowError,
-    HelloRefused,
+    HandshakeRejected,
 )
 """Exceptions raised by a broken stream or a failed handshake."""
 
@@ -56,7 +56,7 @@ def _decode(body: bytearray) -> Message:
         raise trio.BrokenResourceError(f"cannot decode Raft message: {error}") from error
 
 
-class _Frames:
+class _FrameReader:
     """Reader of length-prefixed Raft messages from a byte stream."""
 
     def __init__(self, stream: trio.abc.ReceiveStream, limit: int) -> None:
@@ -66,28 +66,28 @@ class _Frames:
         self._data = bytearray()
 
     async def read(
-        self, silence: trio.CancelScope | None = None, is_late: Callable[[], bool] = lambda: False
+        self, idle_scope: trio.CancelScope | None = None, is_removed: Callable[[], bool] = lambda: False
     ) -> list[Message]:
         """Read until at least one message is complete and return all complete ones, or an empty list at EOF.
 
         Args:
-            silence: Cancel scope that expires after `SILENCE` seconds without any data. A long message on a slow
-                connection does not trigger it.
-            is_late: Checked after each read. If it returns True, the stream is treated as broken.
+            idle_scope: Cancel scope that expires after `IDLE_TIMEOUT` seconds without any data. A long message on a
+                slow connection does not trigger it.
+            is_removed: Checked after each read. If it returns True, the stream is treated as broken.
         """
         while True:
-            if silence is not None:
-                silence.deadline = trio.current_time() + SILENCE
+            if idle_scope is not None:
+                idle_scope.deadline = trio.current_time() + IDLE_TIMEOUT
             received = await self._stream.receive_some(self._at_once)
             if not received:
                 return []
-            if is_late():
+            if is_removed():
                 raise trio.BrokenResourceError("the peer was removed from the cluster during the handshake")
             self._data += received
-            if messages := self._cut():
+            if messages := self._parse():
                 return messages
 
-    def _cut(self) -> list[Message]:
+    def _parse(self) -> list[Message]:
         messages, offset = [], 0
         while len(self._data) - offset >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._data, offset)
@@ -102,14 +102,17 @@ class _Frames:
         return messages
 
 
-class _Link:
-    """Peer connection that has completed the handshake. Data that cannot be sent at once is queued for a writer task."""
+class _Connection:
+    """Peer connection that has completed the handshake.
 
-    def __init__(self, stream: trio.abc.Stream, frames: _Frames) -> None:
+    Data that cannot be sent at once is queued for a writer task.
+    """
+
+    def __init__(self, stream: trio.abc.Stream, frames: _FrameReader) -> None:
         self.stream = stream
         self.frames = frames
         self.scope = trio.CancelScope()
-        self.hearing = trio.CancelScope()
+        self.read_scope = trio.CancelScope()
         self.sent_at = trio.current_time()
         self._backlog = bytearray()
         self._work = trio.Event()
@@ -124,10 +127,10 @@ class _Link:
         if len(self._backlog) > BACKLOG_LIMIT:
             self.scope.cancel()
 
-    def end_soon(self) -> None:
+    def close_soon(self) -> None:
         """Stop reading from a removed member, and close its connection after time to deliver pending messages."""
-        self.scope.deadline = min(self.scope.deadline, trio.current_time() + FAREWELL)
-        self.hearing.cancel()
+        self.scope.deadline = min(self.scope.deadline, trio.current_time() + REMOVAL_GRACE)
+        self.read_scope.cancel()
 
     def _send_now(self, data: bytes) -> bool:
         """Try to send data without blocking, and return whether all of it was sent.
@@ -161,8 +164,8 @@ class _Link:
 
     async def ping(self) -> None:
         while True:
-            await trio.sleep_until(self.sent_at + PING)
-            if trio.current_time() >= self.sent_at + PING:
+            await trio.sleep_until(self.sent_at + PING_INTERVAL)
+            if trio.current_time() >= self.sent_at + PING_INTERVAL:
                 self.send(encode({"type": "ping"}))
 
 
@@ -189,8 +192,8 @@ class Transport:
         self._link = link
         self._newer_epoch = newer_epoch
         self._is_removed = is_removed
-        self._links: dict[int, _Link] = {}
-        self._gone: dict[int, trio.Event] = {}
+        self._links: dict[int, _Connection] = {}
+        self._disconnected: dict[int, trio.Event] = {}
         self._dialers: dict[int, trio.CancelScope] = {}
         self._closed = False
 
@@ -199,13 +202,13 @@ class Transport:
         if link is not None:
             link.send(encode(message))
             if message["type"] == "removed":
-                link.end_soon()
+                link.close_soon()
 
     def dial_to(self, members: Iterable[int], nursery: trio.Nursery) -> None:
         """Keep dialling exactly the given members, ignoring this member's own ID."""
         wanted = {member for member in members if member != self._identity.member} if self._dial else set()
         for member in self._dialers.keys() - wanted:
-            self._dialers.pop(member).deadline = trio.current_time() + FAREWELL
+            self._dialers.pop(member).deadline = trio.current_time() + REMOVAL_GRACE
         for member in wanted - self._dialers.keys():
             scope = self._dialers[member] = trio.CancelScope()
             nursery.start_soon(self._keep_dialling, member, scope)
@@ -218,18 +221,18 @@ class Transport:
 
     async def _keep_dialling(self, member: int, scope: trio.CancelScope) -> None:
         assert self._dial is not None
-        pause, patience = REDIAL[0], ARRIVAL
+        pause, patience = REDIAL[0], STARTUP_DIAL_DELAY
         with scope:
             while self._dialers.get(member) is scope:
                 if member in self._links:
-                    await self._gone[member].wait()
+                    await self._disconnected[member].wait()
                     pause = REDIAL[0]
                 await trio.sleep(pause if self._identity.member < member else max(pause, patience))
-                patience = PATIENCE
+                patience = PASSIVE_DIAL_DELAY
                 if member in self._links or self._dialers.get(member) is not scope:
                     continue
                 try:
-                    with trio.fail_after(CONNECT):
+                    with trio.fail_after(CONNECT_TIMEOUT):
                         stream = await self._dial(member)
                     await self.serve(stream, member)
                     pause = REDIAL[0]
@@ -242,43 +245,45 @@ class Transport:
         Stream errors during the handshake are propagated.
 
         Raises:
-            HelloRefused: The peer is not the expected member of this cluster and epoch.
+            HandshakeRejected: The peer is not the expected member of this cluster and epoch.
         """
         try:
             if member == self._identity.member:  # No genuine connection would ever replace it, even after a key change.
-                raise HelloRefused("the peer presented this member's own key")
-            frames, first = await self._greet(stream, member, is_member=True)
+                raise HandshakeRejected("the peer presented this member's own key")
+            frames, first = await self._handshake(stream, member, is_member=True)
             if self._closed:
                 raise trio.BrokenResourceError("the Raft node has stopped")
             self._receive(member, first)
-            await self._run(_Link(stream, frames), member)
+            await self._run(_Connection(stream, frames), member)
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def dismiss(self, stream: trio.abc.Stream, member: int, message: Message) -> None:
+    async def notify_removed(self, stream: trio.abc.Stream, member: int, message: Message) -> None:
         """Send one message to a removed member and close the stream, ignoring its input. Raises like `serve`."""
         try:
-            await self._greet(stream, member, is_member=False)
-            with trio.move_on_after(FAREWELL):
+            await self._handshake(stream, member, is_member=False)
+            with trio.move_on_after(REMOVAL_GRACE):
                 await stream.send_all(encode(message))
                 while await stream.receive_some():  # Closing with unread data could discard what was sent.
                     pass
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _greet(self, stream: trio.abc.Stream, member: int, *, is_member: bool) -> tuple[_Frames, list[Message]]:
+    async def _handshake(
+        self, stream: trio.abc.Stream, member: int, *, is_member: bool
+    ) -> tuple[_FrameReader, list[Message]]:
         """Perform the Raft handshake, and return the frame reader and any messages that followed the peer's hello.
 
         A newer epoch halts this member, so such a claim is accepted only from a current member.
         """
         own = self._identity
         hello = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": own.member, "to": member}
-        frames = _Frames(stream, FRAME_LIMIT if is_member else HELLO_LIMIT)
-        with trio.fail_after(CONNECT):
+        frames = _FrameReader(stream, FRAME_LIMIT if is_member else HELLO_LIMIT)
+        with trio.fail_after(CONNECT_TIMEOUT):
             await stream.send_all(encode(hello))
             # A peer could delay its hello until after its removal. An honest one reconnects and is told that it was
             # removed.
-            messages = await frames.read(is_late=lambda: is_member and self._is_removed(member))
+            messages = await frames.read(is_removed=lambda: is_member and self._is_removed(member))
         if not messages:
             raise trio.BrokenResourceError("the peer closed the connection during the handshake")
         theirs = messages[0]
@@ -288,20 +293,20 @@ class Transport:
         for key, value in wanted.items():
             if theirs.get(key) != value:
                 said = str(theirs.get(key))[:100]
-                raise HelloRefused(f"the peer sent {key} {said}, but {value} was expected from member {member}")
+                raise HandshakeRejected(f"the peer sent {key} {said}, but {value} was expected from member {member}")
         # The peer will disconnect, so do not let it replace the current connection.
         if theirs.get("to", own.member) != own.member:
-            raise HelloRefused(f"the peer expected this server to be member {theirs['to']!s:.100}")
+            raise HandshakeRejected(f"the peer expected this server to be member {theirs['to']!s:.100}")
         return frames, messages[1:]
 
-    async def _run(self, link: _Link, member: int) -> None:
+    async def _run(self, link: _Connection, member: int) -> None:
         """Run a connection until it breaks, replacing any older one to the same member, which may be dead."""
         previous = self._links.get(member)
         if previous is not None:
             previous.scope.cancel()
             self._link(member, up=False)
         self._links[member] = link
-        self._gone.setdefault(member, trio.Event())
+        self._disconnected.setdefault(member, trio.Event())
         self._link(member, up=True)
         try:
             with link.scope:
@@ -314,13 +319,13 @@ class Transport:
         finally:
             if self._links.get(member) is link:
                 del self._links[member]
-                self._gone.pop(member).set()
+                self._disconnected.pop(member).set()
                 self._link(member, up=False)
 
-    async def _read(self, link: _Link, member: int, scope: trio.CancelScope) -> None:
-        with link.hearing as silence:
-            while messages := await link.frames.read(silence):
-                silence.deadline = math.inf
+    async def _read(self, link: _Connection, member: int, scope: trio.CancelScope) -> None:
+        with link.read_scope as idle_scope:
+            while messages := await link.frames.read(idle_scope):
+                idle_scope.deadline = math.inf
                 self._receive(member, messages)
         while link.scope.deadline < math.inf and await link.stream.receive_some():
             pass  # Closing with unread data could discard what was sent.

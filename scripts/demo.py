@@ -143,9 +143,9 @@ def stop(directory: Path) -> None:
             done = subprocess.run([str(LXD_NODE), "shutdown", "--dir", str(path), "--timeout", "60"], check=False)
             if done.returncode:
                 print(f"{path.name} did not end by itself; ending what is left of it", file=sys.stderr)
-        member.sweep()
+        member.clean_up()
     _cluster(directory, 0).switch.down()
-    lxcfs.end(directory)
+    lxcfs.stop(directory)
 
 
 if __name__ == "__main__":

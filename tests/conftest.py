@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.host import cgroup
+from lxdnode.drivers.linux import cgroup
 from tests.harness.namespaces import run
 
 IDS = "root:100000:1000000000\n"

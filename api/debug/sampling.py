@@ -22,7 +22,7 @@ _RAW = 0
 """PYMEM_DOMAIN_RAW, the allocator that threads may call without holding the GIL."""
 
 
-async def processor(seconds: float) -> Profile:
+async def profile_cpu(seconds: float) -> Profile:
     """Profile the event loop thread for `seconds`, and return (samples, CPU nanoseconds) per stack.
 
     Sampling uses SIGPROF. A sampling thread would be biased, because it would run only when the event loop waits.
@@ -30,7 +30,7 @@ async def processor(seconds: float) -> Profile:
     found: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
     before = time.thread_time_ns()
 
-    def look(_signal: int, frame: FrameType | None) -> None:
+    def sample(_signal: int, frame: FrameType | None) -> None:
         nonlocal before
         now = time.thread_time_ns()
         entry = found[_stack(frame)]
@@ -38,7 +38,7 @@ async def processor(seconds: float) -> Profile:
         entry[1] += now - before
         before = now
 
-    signal.signal(signal.SIGPROF, look)
+    signal.signal(signal.SIGPROF, sample)
     signal.setitimer(signal.ITIMER_PROF, INTERVAL, INTERVAL)
     try:
         await trio.sleep(seconds)
@@ -64,7 +64,7 @@ def _stack(frame: FrameType | None) -> Stack:
     return tuple(frames)
 
 
-async def memory(seconds: float) -> Profile:
+async def profile_memory(seconds: float) -> Profile:
     """Trace allocations for `seconds`, and return the (objects, bytes) that are still allocated, per stack.
 
     Older allocations are not reported, because tracing permanently would slow down the daemon.
@@ -72,7 +72,7 @@ async def memory(seconds: float) -> Profile:
     _start_tracing()
     try:
         await trio.sleep(seconds)
-        return await trio.to_thread.run_sync(_held)
+        return await trio.to_thread.run_sync(_live_allocations)
     finally:
         tracemalloc.stop()
 
@@ -89,7 +89,7 @@ def _start_tracing() -> None:
     ctypes.pythonapi.PyMem_SetAllocator(_RAW, raw)
 
 
-def _held() -> Profile:
+def _live_allocations() -> Profile:
     found: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
     for trace in tracemalloc.take_snapshot().traces:
         places = ((frame.filename, frame.lineno) for frame in reversed(trace.traceback))
@@ -101,10 +101,10 @@ def _held() -> Profile:
 
 def tasks() -> Counter[tuple[str, Stack]]:
     """Count all trio tasks by name and current await stack."""
-    return Counter((task.name, _waits(task)) for task in _descendants(trio.lowlevel.current_root_task()))
+    return Counter((task.name, _await_stack(task)) for task in _descendants(trio.lowlevel.current_root_task()))
 
 
-def _waits(task: trio.lowlevel.Task) -> Stack:
+def _await_stack(task: trio.lowlevel.Task) -> Stack:
     frames = [(frame.f_code.co_qualname, frame.f_code.co_filename, line) for frame, line in task.iter_await_frames()]
     return tuple(reversed(frames))
 

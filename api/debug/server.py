@@ -10,25 +10,25 @@ import trio
 
 from lxdnode.api.debug import sampling
 from lxdnode.api.debug.pprof import Stack, encode
-from lxdnode.api.listener import accept
 from lxdnode.api.request import fields
+from lxdnode.api.server.listener import accept
 from lxdnode.node.errors import Invalid
-from lxdnode.node.node import Node
-from lxdnode.node.settings.keys import DEBUG_ADDRESS, on_loopback
+from lxdnode.node.http import h11_limits
+from lxdnode.node.settings.keys import DEBUG_ADDRESS, default_to_loopback
 from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.wire import heads
-from lxdnode.raft.lateness import BOUNDS
-from lxdnode.raft.log import Log
+from lxdnode.node.state import Node
+from lxdnode.raft.loop_lag import BOUNDS
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
-_AGAIN = 60.0
+_RESTART_DELAY = 60.0
 """Seconds before a failed debug server is restarted."""
-LONGEST = 300.0
+MAX_PROFILE_SECONDS = 300.0
 """Maximum duration of a profile in seconds."""
-_MOST_CONNECTIONS = 32
+_MAX_CONNECTIONS = 32
 """Maximum concurrent connections. Further ones wait."""
-_PATIENCE = 30.0
+_CLIENT_TIMEOUT = 30.0
 """Timeout in seconds for receiving a request, and again for sending the response."""
 _BINARY = "application/octet-stream"
 _PAGES = {
@@ -47,9 +47,9 @@ class _Page:
     type: str = "text/plain; charset=utf-8"
 
 
-async def follow(node: Node, own: Log) -> None:
+async def follow(node: Node, raft: RaftNode) -> None:
     """Run the debug server on the configured address, restarting it when that changes, until cancelled."""
-    async with own.watch(SETTINGS.name) as changes:
+    async with raft.watch(SETTINGS.name) as changes:
         while True:
             address = node.settings.get(DEBUG_ADDRESS)
             async with trio.open_nursery() as nursery:
@@ -62,7 +62,7 @@ async def follow(node: Node, own: Log) -> None:
 
 async def _listen(node: Node, address: str) -> None:
     """Serve the debug pages on an address, retrying on failure because its interface may not be up yet."""
-    host, _colon, port = on_loopback(address).rpartition(":")
+    host, _colon, port = default_to_loopback(address).rpartition(":")
     server = _Server(node)
     while True:
         try:
@@ -72,7 +72,7 @@ async def _listen(node: Node, address: str) -> None:
                     nursery.start_soon(server.accept, listener.socket, nursery)
         except* Exception as errors:  # A debug server failure must not crash the daemon.
             logger.error("debug server failed", address=address, exc_info=errors)
-        await trio.sleep(_AGAIN)
+        await trio.sleep(_RESTART_DELAY)
 
 
 class _Server:
@@ -84,7 +84,7 @@ class _Server:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._slots = trio.Semaphore(_MOST_CONNECTIONS)
+        self._slots = trio.Semaphore(_MAX_CONNECTIONS)
         self._sampling = trio.Lock()
 
     async def accept(self, listening: trio.socket.SocketType, nursery: trio.Nursery) -> None:
@@ -101,12 +101,12 @@ class _Server:
     async def _serve(self, accepted: trio.socket.SocketType) -> None:
         try:
             with accepted, suppress(h11.ProtocolError, trio.BrokenResourceError, trio.TooSlowError):
-                await self._answer(trio.SocketStream(accepted), heads.Connection(h11.SERVER))
+                await self._handle(trio.SocketStream(accepted), h11_limits.Connection(h11.SERVER))
         finally:
             self._slots.release()
 
-    async def _answer(self, stream: trio.SocketStream, http: h11.Connection) -> None:
-        with trio.fail_after(_PATIENCE):
+    async def _handle(self, stream: trio.SocketStream, http: h11.Connection) -> None:
+        with trio.fail_after(_CLIENT_TIMEOUT):
             while (request := http.next_event()) is h11.NEED_DATA:
                 http.receive_data(await stream.receive_some(4096))
         if not isinstance(request, h11.Request):
@@ -118,7 +118,7 @@ class _Server:
             page = _text(f"{error}\n", 400)
         headers = [("content-type", page.type), ("content-length", str(len(page.body))), ("connection", "close")]
         head = http.send(h11.Response(status_code=page.status, headers=headers)) or b""
-        with trio.fail_after(_PATIENCE):
+        with trio.fail_after(_CLIENT_TIMEOUT):
             await stream.send_all(head if request.method == b"HEAD" else head + page.body)
 
     async def _find(self, path: str, query: Mapping[str, str]) -> _Page:
@@ -126,33 +126,33 @@ class _Server:
             case "" | "/":
                 return _text("".join(f"/debug/pprof/{page}\t{what}\n" for page, what in _PAGES.items()))
             case "/profile":
-                return await self._sample(sampling.processor, [("samples", "count"), ("cpu", "nanoseconds")], query)
+                return await self._sample(sampling.profile_cpu, [("samples", "count"), ("cpu", "nanoseconds")], query)
             case "/heap":
                 types = [("inuse_objects", "count"), ("inuse_space", "bytes")]
-                return await self._sample(sampling.memory, types, query)
+                return await self._sample(sampling.profile_memory, types, query)
             case "/goroutine":
                 return _tasks(query)
             case "/mutex":
                 return _text("".join(f"{id}\t{work}\n" for id, work in sorted(self._node.locks.held.items())))
             case "/lateness":
-                rows = zip((*BOUNDS, float("inf")), self._node.log.lateness.counts, strict=True)
+                rows = zip((*BOUNDS, float("inf")), self._node.log.loop_lag.counts, strict=True)
                 return _text("".join(f"up to {bound * 1000:.3g} ms\t{count}\n" for bound, count in rows if count))
         return _text("not found\n", 404)
 
     async def _sample(
         self,
-        look: Callable[[float], Awaitable[sampling.Profile]],
+        profiler: Callable[[float], Awaitable[sampling.Profile]],
         types: list[tuple[str, str]],
         query: Mapping[str, str],
     ) -> _Page:
         """Take a profile and return it as a pprof page. Only one runs at a time, because they distort each other."""
         seconds = _seconds(query)
-        if not 0 < seconds <= LONGEST:
-            return _text(f"seconds must be more than 0, and at most {LONGEST:g}\n", 400)
+        if not 0 < seconds <= MAX_PROFILE_SECONDS:
+            return _text(f"seconds must be more than 0, and at most {MAX_PROFILE_SECONDS:g}\n", 400)
         if self._sampling.locked():
             return _text("another profile is being taken\n", 503)
         async with self._sampling:
-            found = await look(seconds)
+            found = await profiler(seconds)
         return _Page(await trio.to_thread.run_sync(encode, found, types, seconds), type=_BINARY)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 
 import trio
 
-from lxdnode.api.request import Call
+from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import route
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
@@ -16,7 +16,7 @@ _POLICY, _RESTART = 1008, 1012
 
 
 @route("GET", "/1.0/events", websocket=True, extension="event_lifecycle")
-async def listen(call: Call) -> None:
+async def listen(call: ApiRequest) -> None:
     """Stream events over a websocket. `type=a,b` selects the event types.
 
     With `since`, a log index or an event's `id`, the lifecycle events after that point are replayed first, without loss
@@ -30,10 +30,10 @@ async def listen(call: Call) -> None:
     with call.parts.events.listen(types - {"lifecycle"} if replayed else types, local) as listener:
         await call.socket.accept()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_end_with_client, call, nursery.cancel_scope)
+            nursery.start_soon(_cancel_on_disconnect, call, nursery.cancel_scope)
             if replayed and since is not None:
-                nursery.start_soon(_until_gone, _replay(call, since))
-            await _until_gone(_send(call, listener))
+                nursery.start_soon(_ignore_disconnect, _replay(call, since))
+            await _ignore_disconnect(_send(call, listener))
             nursery.cancel_scope.cancel()
 
 
@@ -47,21 +47,21 @@ def _since(text: str) -> tuple[int, float] | None:
     return int(match[1]), float(match[2] or "inf")
 
 
-async def _until_gone(sending: Awaitable[None]) -> None:
+async def _ignore_disconnect(sending: Awaitable[None]) -> None:
     try:
         await sending
     except trio.BrokenResourceError:
         return
 
 
-async def _send(call: Call, listener: Listener) -> None:
+async def _send(call: ApiRequest, listener: Listener) -> None:
     async for message in listener:
         await call.socket.send(message)
     # The client fell behind. Close the socket, so that it knows that events were lost.
     await call.socket.close(_POLICY, "too slow: events were lost")
 
 
-async def _replay(call: Call, since: tuple[int, float]) -> None:
+async def _replay(call: ApiRequest, since: tuple[int, float]) -> None:
     index, number = since
     async for item in call.parts.history.replay(call.node.log, index if number == float("inf") else index - 1):
         for message in lifecycle(item, after=since):
@@ -69,7 +69,7 @@ async def _replay(call: Call, since: tuple[int, float]) -> None:
     await call.socket.close(_RESTART, "this member's database was replaced: earlier event indexes are no longer valid")
 
 
-async def _end_with_client(call: Call, scope: trio.CancelScope) -> None:
+async def _cancel_on_disconnect(call: ApiRequest, scope: trio.CancelScope) -> None:
     try:
         while True:
             await call.socket.receive()

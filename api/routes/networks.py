@@ -7,7 +7,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
-from lxdnode.api.request import Call
+from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import route
 from lxdnode.api.types.networks import (
@@ -22,16 +22,17 @@ from lxdnode.api.types.networks import (
 )
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import interfaces
-from lxdnode.node.definitions import rules as definition_rules
+from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NodeError, NotFound
-from lxdnode.node.networks import rules, users
+from lxdnode.node.networks import db as network_db
+from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.networks.records import Network as Record
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.store.tables import Tx, View
 
 
 @route("GET", "/1.0/networks", extension="network", answer=list[Network])
-async def list_networks(call: Call) -> Response:
+async def list_networks(call: ApiRequest) -> Response:
     """List the managed networks by name, then this host's other interfaces, as URLs or, with `recursion`, objects."""
     view = await call.view()
     managed = {record.name: record for _id, record in view.all(NETWORKS) if record.phase != "deleting"}
@@ -39,7 +40,7 @@ async def list_networks(call: Call) -> Response:
     others = {one.name: one for one in found if one.name not in managed}
     if not call.recursion:
         return sync([_url(name) for name in [*sorted(managed), *others]])
-    used = await users.by_network(view)
+    used = await used_by.by_network(view)
     return sync(
         [_managed(call, view, managed[name], None, used.get(name, [])) for name in sorted(managed)]
         + [_unmanaged(one, used.get(one.name, [])) for one in others.values()]
@@ -47,51 +48,51 @@ async def list_networks(call: Call) -> Response:
 
 
 @route("POST", "/1.0/networks", extension="network", target=True, body=NetworksPost, once=True)
-async def create_network(call: Call) -> Response:
+async def create_network(call: ApiRequest) -> Response:
     """Create a network on all members, or with `target`, define it as pending on one member."""
     body = await call.json(NetworksPost)
-    rules.check_new(body.name, body.type, body.config)
+    network_db.check_new(body.name, body.type, body.config)
     node, view = call.node, call.node.store.view()
     record = Record(name=body.name, description=body.description)
-    if (member := _defined_on(call, view)) is not None:
-        await call.transact(lambda draft: rules.define(draft, record, member, body.config))
+    if (member := _target_member(call, view)) is not None:
+        await call.transact(lambda tx: network_db.define(tx, record, member, body.config))
         return created(_url(body.name))
-    if rules.find_id(view, body.name) is None:
-        await call.parts.networks.check_free(body.name)
-    record = msgspec.structs.replace(record, config=await call.parts.networks.complete(body.config, is_new=True))
-    async with call.parts.networks.repeatable(body.name):
-        id = await call.transact(lambda draft: rules.begin(draft, record, node.member))
+    if network_db.find_id(view, body.name) is None:
+        await call.parts.networks.check_name_available(body.name)
+    record = msgspec.structs.replace(record, config=await call.parts.networks.fill_defaults(body.config, is_new=True))
+    async with call.parts.networks.idempotent(body.name):
+        id = await call.transact(lambda tx: network_db.begin(tx, record, node.member))
         await call.parts.networks.await_created(id)
     return created(_url(body.name))
 
 
 @route("GET", "/1.0/networks/<name>", extension="network", target=True, answer=Network)
-async def show_network(call: Call) -> Response:
+async def show_network(call: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
     view, name = await call.view(), call.arguments["name"]
-    used = users.containers(view, name)
-    if rules.find_id(view, name) is not None:
+    used = used_by.containers(view, name)
+    if network_db.find_id(view, name) is not None:
         target = call.target(view)
-        record = view.named(NETWORKS, name)[1]
+        record = view.get_by_name(NETWORKS, name)[1]
         return sync(_managed(call, view, record, target, used), etag=_etag(call, view, record, target))
     found = _unmanaged(await _interface(name, f"Network '{name}' not found"), used)
     return sync(found, etag=etag_of([found.name, False, found.type, "", {}]))
 
 
 @route("PUT", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, once=True)
-async def replace_network(call: Call) -> Response:
+async def replace_network(call: ApiRequest) -> Response:
     """Replace a network's description and config. Omitted fields become empty."""
     return await _change(call, merges=False)
 
 
 @route("PATCH", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, once=True)
-async def patch_network(call: Call) -> Response:
+async def patch_network(call: ApiRequest) -> Response:
     """Update a network, merging config by key. Omitted fields are unchanged."""
     return await _change(call, merges=True)
 
 
 @route("POST", "/1.0/networks/<name>", extension="network", body=NetworkPost)
-async def rename_network(call: Call) -> Response:
+async def rename_network(call: ApiRequest) -> Response:
     """Rename a network. This is possible only on a server with a single member."""
     body = await call.json(NetworkPost)
     await call.parts.networks.rename(call.arguments["name"], body.name, call.caller.author)
@@ -99,22 +100,22 @@ async def rename_network(call: Call) -> Response:
 
 
 @route("DELETE", "/1.0/networks/<name>", extension="network", once=True)
-async def delete_network(call: Call) -> Response:
+async def delete_network(call: ApiRequest) -> Response:
     """Delete an unused network from all members."""
-    id = await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))
+    id = await call.transact(lambda tx: network_db.remove(tx, call.arguments["name"]))
     await call.parts.networks.await_removed(id)
     return empty()
 
 
 @route("GET", "/1.0/networks/<name>/leases", extension="network_leases", answer=list[Lease])
-async def list_leases(call: Call) -> Response:
+async def list_leases(call: ApiRequest) -> Response:
     """List a network's DHCP leases: the static ones of all members and the dynamic ones of this member."""
     await call.view()
     return sync(call.parts.networks.leases(call.arguments["name"]))
 
 
 @route("GET", "/1.0/networks/<name>/state", extension="network_state", target=True, answer=NetworkState)
-async def show_state(call: Call) -> Response:
+async def show_state(call: ApiRequest) -> Response:
     """Get the addresses and counters of a managed or unmanaged network interface on a member."""
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
@@ -126,7 +127,7 @@ async def show_state(call: Call) -> Response:
     return sync(NetworkState(addresses, counters, found.hwaddr, found.mtu, state, found.kind))
 
 
-def _defined_on(call: Call, view: View) -> int | None:
+def _target_member(call: ApiRequest, view: View) -> int | None:
     """Return the member ID given by `?target`, or None. As in LXD, an unknown member is a 404 here, not a 500."""
     try:
         return call.target(view)
@@ -134,44 +135,44 @@ def _defined_on(call: Call, view: View) -> int | None:
         raise NotFound from None
 
 
-async def _change(call: Call, *, merges: bool) -> Response:
+async def _change(call: ApiRequest, *, merges: bool) -> Response:
     view = await call.view()
-    id, record = view.named(NETWORKS, call.arguments["name"])
-    target = _defined_on(call, view)
-    call.match_early(_etag(call, view, record, target))
+    id, record = view.get_by_name(NETWORKS, call.arguments["name"])
+    target = _target_member(call, view)
+    call.check_etag_early(_etag(call, view, record, target))
     body = await call.json(NetworkPut)
     member = target or call.node.member
 
     def wanted(view: View, old: Record) -> dict[str, str]:
-        return (rules.shown_config(view, old, call.node.member, target) if merges else {}) | (body.config or {})
+        return (network_db.visible_config(view, old, call.node.member, target) if merges else {}) | (body.config or {})
 
     asked = wanted(view, record)
-    chosen = dict((await call.parts.networks.complete(asked, is_new=False)).items() - asked.items())
+    chosen = dict((await call.parts.networks.fill_defaults(asked, is_new=False)).items() - asked.items())
 
-    def change(draft: Draft) -> bool:
-        old = draft.get(NETWORKS, id) or record
+    def change(tx: Tx) -> bool:
+        old = tx.get(NETWORKS, id) or record
         description = old.description if merges and body.description is None else body.description or ""
-        return rules.replace(draft, id, description, wanted(draft, old) | chosen, member, is_target=target is not None)
+        return network_db.replace(tx, id, description, wanted(tx, old) | chosen, member, is_target=target is not None)
 
-    def rule(draft: Draft) -> bool:
-        call.match(_etag(call, draft, draft.get(NETWORKS, id) or record, target))
-        return change(draft)
+    def rule(tx: Tx) -> bool:
+        call.check_etag(_etag(call, tx, tx.get(NETWORKS, id) or record, target))
+        return change(tx)
 
-    async with call.parts.networks.repeatable(record.name, change):
+    async with call.parts.networks.idempotent(record.name, change):
         if await call.transact(rule):
-            await call.parts.networks.await_in_force(id)
+            await call.parts.networks.await_applied(id)
     return empty()
 
 
 async def _interface(name: str, missing: str) -> interfaces.Interface:
     try:
-        return await trio.to_thread.run_sync(interfaces.show, name)
+        return await trio.to_thread.run_sync(interfaces.get_interface, name)
     except DriverError:
         raise NotFound(missing) from None
 
 
-def _etag(call: Call, view: View, record: Record, target: int | None) -> str:
-    config = rules.shown_config(view, record, call.node.member, target)
+def _etag(call: ApiRequest, view: View, record: Record, target: int | None) -> str:
+    config = network_db.visible_config(view, record, call.node.member, target)
     return etag_of([record.name, True, "bridge", record.description, config])
 
 
@@ -183,16 +184,16 @@ def _used_by(containers: list[str]) -> list[str]:
     return [f"/1.0/containers/{name}" for name in containers]
 
 
-def _managed(call: Call, view: View, record: Record, target: int | None, used: list[str]) -> Network:
+def _managed(call: ApiRequest, view: View, record: Record, target: int | None, used: list[str]) -> Network:
     return Network(
-        config=rules.shown_config(view, record, call.node.member, target),
+        config=network_db.visible_config(view, record, call.node.member, target),
         description=record.description,
         name=record.name,
         type="bridge",
         used_by=_used_by(used),
         managed=True,
-        status=definition_rules.status(record),
-        locations=definition_rules.locations(record, view),
+        status=definition_db.status(record),
+        locations=definition_db.locations(record, view),
     )
 
 

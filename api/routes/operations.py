@@ -6,13 +6,13 @@ from typing import Any
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
-from lxdnode.api.request import Call
+from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import route
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
-from lxdnode.node.members.rules import find_member
-from lxdnode.node.operations.operations import RUNNING, SUCCESS, lost, parse_id
-from lxdnode.node.wire.sockets import CONTROL, NO_SECRET
+from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
+from lxdnode.node.members.db import find_member
+from lxdnode.node.operations.operations import RUNNING, SUCCESS, lost_operation, parse_id
 
 _NUMBER = re.compile(r"-?[0-9]{1,9}")
 _ROLLBACK_WAIT = 10.0
@@ -20,28 +20,28 @@ _ROLLBACK_WAIT = 10.0
 
 
 @route("GET", "/1.0/operations")
-async def list_operations(call: Call) -> Response:
+async def list_operations(call: ApiRequest) -> Response:
     """List the operations of all reachable members, grouped by status, as URLs or, with `recursion`, as objects."""
     found = [one.render() for one in call.node.operations.all()]
     if call.caller.member is None:
         found += await call.parts.feeds.operations()
-    shown: dict[str, list[Any]] = {}
+    by_status: dict[str, list[Any]] = {}
     for one in found:
         item = one if call.recursion else f"/1.0/operations/{one['id']}"
-        shown.setdefault(one["status"].lower(), []).append(item)
-    return sync(shown)
+        by_status.setdefault(one["status"].lower(), []).append(item)
+    return sync(by_status)
 
 
 @route("GET", "/1.0/operations/<id>")
-async def show_operation(call: Call) -> Response:
+async def show_operation(call: ApiRequest) -> Response:
     """Get an operation. A finished operation remains available until its result is evicted."""
-    return _elsewhere(call) or sync(call.node.operations.get(call.arguments["id"]).render())
+    return _foreign_operation_response(call) or sync(call.node.operations.get(call.arguments["id"]).render())
 
 
 @route("DELETE", "/1.0/operations/<id>", long=True)
-async def cancel_operation(call: Call) -> Response:
+async def cancel_operation(call: ApiRequest) -> Response:
     """Cancel a running operation, or revoke a token."""
-    if elsewhere := _elsewhere(call):
+    if elsewhere := _foreign_operation_response(call):
         return elsewhere
     operation = call.node.operations.get(call.arguments["id"])
     operation.cancel()
@@ -52,16 +52,16 @@ async def cancel_operation(call: Call) -> Response:
     return empty()
 
 
-def _has_secret(call: Call) -> bool:
+def _has_secret(call: ApiRequest) -> bool:
     """Return whether a request has a local operation's secret, as a server that waits for its image push does."""
     found = [one for one in call.node.operations.all() if one.id == call.arguments["id"]]
     return any(one.has_secret(call.query.get("secret", "")) for one in found)
 
 
 @route("GET", "/1.0/operations/<id>/wait", long=True, invited=_has_secret)
-async def wait_for_operation(call: Call) -> Response:
+async def wait_for_operation(call: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
-    if elsewhere := _elsewhere(call):
+    if elsewhere := _foreign_operation_response(call):
         return elsewhere
     operation = call.node.operations.get(call.arguments["id"])
     await operation.wait(_timeout(call.query.get("timeout", "")))
@@ -69,7 +69,7 @@ async def wait_for_operation(call: Call) -> Response:
 
 
 @route("GET", "/1.0/operations/<id>/websocket", websocket=True, guest=True)
-async def connect_operation(call: Call) -> None:
+async def connect_operation(call: ApiRequest) -> None:
     """Connect to one of an operation's websockets. The `secret` parameter authorizes the client."""
     secret = call.query.get("secret", "")
     try:
@@ -81,22 +81,22 @@ async def connect_operation(call: Call) -> None:
     if operation.status != RUNNING or operation.sockets is None:
         raise NodeError("Only running operations can be connected")
     name = operation.sockets.check(secret)
-    operation.sockets.count(name)
+    operation.sockets.count_use(name)
     if operation.caller:  # The secret is valid only while the operation's creator is trusted.
-        if not call.node.trust.lasts(operation.caller):
+        if not call.node.trust.is_still_trusted(operation.caller):
             raise Forbidden
-        call.socket.need(operation.caller)
+        call.socket.require_trust(operation.caller)
     await call.socket.accept(whole=name == CONTROL)
     await operation.sockets.attach(secret, call.socket)
 
 
-def _elsewhere(call: Call) -> Response | None:
+def _foreign_operation_response(call: ApiRequest) -> Response | None:
     """Return the response for an operation that this daemon process does not own, or None if it does.
 
     The request is forwarded, unless the owner has restarted or been removed; the operation is then reported as failed.
     """
     id = call.arguments["id"]
-    if call.node.operations.is_over(id):
+    if call.node.operations.is_from_previous_run(id):
         return _lost(call, "the daemon was restarted")
     number = call.node.operations.owner(id)
     if number is None:
@@ -109,10 +109,10 @@ def _elsewhere(call: Call) -> Response | None:
     return forward(call, number)
 
 
-def _lost(call: Call, words: str) -> Response:
+def _lost(call: ApiRequest, message: str) -> Response:
     if call.method == "DELETE":
         raise NotFound
-    return sync(lost(call.arguments["id"], words))
+    return sync(lost_operation(call.arguments["id"], message))
 
 
 def _timeout(text: str) -> float | None:

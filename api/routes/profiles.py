@@ -8,16 +8,16 @@ import msgspec
 import trio
 from quart.wrappers import Response
 
-from lxdnode.api.request import Call
+from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import route
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
-from lxdnode.node.containers import cloud_init
 from lxdnode.node.errors import NotFound
-from lxdnode.node.profiles import rules
+from lxdnode.node.instances import cloud_init
+from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.store.tables import Tx, View
 
 Fields = tuple[str, dict[str, str], dict[str, dict[str, str]]]
 Content = Callable[[Record, ProfilePut], Fields]
@@ -25,7 +25,7 @@ Content = Callable[[Record, ProfilePut], Fields]
 
 
 @route("GET", "/1.0/profiles", answer=list[Profile])
-async def list_profiles(call: Call) -> Response:
+async def list_profiles(call: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     found = sorted(view.all(PROFILES), key=lambda item: item[1].name)
@@ -35,46 +35,46 @@ async def list_profiles(call: Call) -> Response:
 
 
 @route("POST", "/1.0/profiles", body=ProfilesPost, once=True)
-async def create_profile(call: Call) -> Response:
+async def create_profile(call: ApiRequest) -> Response:
     """Create a profile."""
     body = await call.json(ProfilesPost)
     record = Record(name=body.name, description=body.description, config=body.config, devices=body.devices)
-    await call.transact(lambda draft: rules.create(draft, record))
+    await call.transact(lambda tx: profile_db.create(tx, record))
     return created(_url(body.name))
 
 
 @route("GET", "/1.0/profiles/<name>", answer=Profile)
-async def show_profile(call: Call) -> Response:
+async def show_profile(call: ApiRequest) -> Response:
     """Get a profile and its ETag."""
     view = await call.view()
-    id, record = view.named(PROFILES, call.arguments["name"])
+    id, record = view.get_by_name(PROFILES, call.arguments["name"])
     return sync(_render(view, id, record), etag=_etag(record))
 
 
 @route("PUT", "/1.0/profiles/<name>", body=ProfilePut, once=True)
-async def replace_profile(call: Call) -> Response:
+async def replace_profile(call: ApiRequest) -> Response:
     """Replace a profile's description, config and devices. Omitted fields become empty."""
     return await _change(call, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
 
 
 @route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut, once=True)
-async def patch_profile(call: Call) -> Response:
+async def patch_profile(call: ApiRequest) -> Response:
     """Update a profile, merging config by key and devices by name. Omitted fields are unchanged."""
     return await _change(call, _merged)
 
 
 @route("POST", "/1.0/profiles/<name>", body=ProfilePost, once=True)
-async def rename_profile(call: Call) -> Response:
+async def rename_profile(call: ApiRequest) -> Response:
     """Rename a profile."""
     body = await call.json(ProfilePost)
-    await call.transact(lambda draft: rules.rename(draft, call.arguments["name"], body.name))
+    await call.transact(lambda tx: profile_db.rename(tx, call.arguments["name"], body.name))
     return created(_url(body.name))
 
 
 @route("DELETE", "/1.0/profiles/<name>", once=True)
-async def delete_profile(call: Call) -> Response:
+async def delete_profile(call: ApiRequest) -> Response:
     """Delete a profile that no container uses."""
-    await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))
+    await call.transact(lambda tx: profile_db.remove(tx, call.arguments["name"]))
     return empty()
 
 
@@ -83,18 +83,18 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
     return description, record.config | (body.config or {}), record.devices | (body.devices or {})
 
 
-async def _change(call: Call, content: Content) -> Response:
+async def _change(call: ApiRequest, content: Content) -> Response:
     """Update a profile with the fields computed by `content`, and apply it to the containers that use it."""
     name = call.arguments["name"]
-    call.match_early(_etag(_find(await call.view(), name)))
+    call.check_etag_early(_etag(_find(await call.view(), name)))
     body = await call.json(ProfilePut)
 
-    def change(draft: Draft) -> tuple[str, list[str]]:
-        record = _find(draft, name)
-        call.match(_etag(record))
-        id = rules.replace(draft, name, *content(record, body))
-        affected = cloud_init.affected_by_profile(draft, id, record)
-        cloud_init.renew(draft, affected[: cloud_init.BATCH])
+    def change(tx: Tx) -> tuple[str, list[str]]:
+        record = _find(tx, name)
+        call.check_etag(_etag(record))
+        id = profile_db.replace(tx, name, *content(record, body))
+        affected = cloud_init.affected_by_profile(tx, id, record)
+        cloud_init.renew(tx, affected[: cloud_init.BATCH])
         return id, affected
 
     id, affected = await call.transact(change)
@@ -102,7 +102,7 @@ async def _change(call: Call, content: Content) -> Response:
     with trio.CancelScope(shield=True):
         for start in range(cloud_init.BATCH, len(affected), cloud_init.BATCH):
             renew = partial(cloud_init.renew, ids=affected[start : start + cloud_init.BATCH])
-            await call.node.store.transact(renew, author=call.caller.author, request=call.request)
+            await call.node.store.transact(renew, requestor=call.caller.author, request=call.request)
     await call.parts.containers.profile_changes.apply_everywhere(id)
     return empty()
 
@@ -114,7 +114,7 @@ def _find(view: View, name: str) -> Record:
         NotFound: There is no such profile. LXD 3.3 returned 500 for this; later versions return 404.
     """
     try:
-        _id, record = view.named(PROFILES, name)
+        _id, record = view.get_by_name(PROFILES, name)
     except NotFound:
         raise NotFound(f"Failed to retrieve profile='{name}': not found") from None
     return record
@@ -129,5 +129,5 @@ def _url(name: str) -> str:
 
 
 def _render(view: View, id: str, record: Record) -> Profile:
-    used_by = [f"/1.0/containers/{container.name}" for _, container in rules.containers_with(view, id)]
+    used_by = [f"/1.0/containers/{container.name}" for _, container in profile_db.containers_using(view, id)]
     return Profile(used_by=used_by, **msgspec.structs.asdict(record))

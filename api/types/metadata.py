@@ -23,16 +23,16 @@ class MetadataPut(msgspec.Struct):
     properties: dict[str, str] | None = None
     templates: dict[str, Template] | None = None
 
-    def document(self) -> metadata.Metadata:
+    def to_metadata(self) -> metadata.Metadata:
         """Convert this request to the metadata that is written to metadata.yaml."""
         return metadata.Metadata(
             architecture=self.architecture,
             creation_date=self.creation_date,
             expiry_date=self.expiry_date,
             properties=self.properties or {},
-            templates={path: _document(template) for path, template in (self.templates or {}).items()},
+            templates={path: _to_template(template) for path, template in (self.templates or {}).items()},
         )
 
 
-def _document(template: Template) -> metadata.Template:
+def _to_template(template: Template) -> metadata.Template:
     return metadata.Template(template.when or [], template.create_only, template.template, template.properties or {})

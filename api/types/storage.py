@@ -4,7 +4,7 @@ from datetime import datetime
 
 import msgspec
 
-from lxdnode.api.types.containers import Target
+from lxdnode.api.types.instances import Target
 
 
 class PoolsPost(msgspec.Struct):

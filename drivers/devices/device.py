@@ -7,17 +7,17 @@ from pathlib import Path
 from urllib.parse import quote
 
 from lxdnode.drivers.config import Key, Table
-from lxdnode.drivers.devices.forwarder import Forward
-from lxdnode.drivers.host.idmap import IdMap
-from lxdnode.drivers.runtime import configure
+from lxdnode.drivers.devices.proxy.forkproxy import Forward
+from lxdnode.drivers.linux.idmap import IdMap
+from lxdnode.drivers.lxc import config_file
 
 Device = Mapping[str, str]
-Part = configure.Part | Forward
+Part = config_file.Part | Forward
 """One element that a device contributes to a container: an LXC configuration item or a proxy process."""
 
 
 @dataclass(frozen=True)
-class Plug:
+class DeviceContext:
     """Everything needed to attach one device to a container.
 
     Attributes:
@@ -41,18 +41,20 @@ class Plug:
     nvidia: bool = False
     pools: Path | None = None
 
-    def keep(self, kind: str, what: str = "") -> Path:
+    def state_path(self, kind: str, what: str = "") -> Path:
         """Return the path of one of this device's host-side files, named after `what` or the path in the container."""
-        inside = mark(what) or (self.entry.get("path") or self.entry.get("source", "")).strip("/").replace("/", "-")
-        return self.directory / f"{kind}.{mark(self.name)}.{inside}"
+        inside = escape_name(what) or (self.entry.get("path") or self.entry.get("source", "")).strip("/").replace(
+            "/", "-"
+        )
+        return self.directory / f"{kind}.{escape_name(self.name)}.{inside}"
 
 
-def mark(device: str) -> str:
+def escape_name(device: str) -> str:
     """Escape a device name for use in a file name. Dots are escaped too, because they separate the fields."""
     return quote(device, safe="").replace(".", "%2E")
 
 
-def no_more_rules(device: Device) -> None:
+def no_validation(device: Device) -> None:
     """Accept any device configuration. Default for types without constraints between keys."""
 
 
@@ -61,21 +63,21 @@ def all_keys_used(device: Device) -> list[str]:
     return []
 
 
-def nothing_to_see(device: Device, pools: Path | None) -> None:
+def no_host_validation(device: Device, pools: Path | None) -> None:
     """Accept a device on any host. Default for types without host-side validation."""
 
 
-def always(device: Device, pools: Path) -> bool:
+def always_present(device: Device, pools: Path) -> bool:
     """Report a device as present. Default for types that are not hotplugged."""
     return True
 
 
-def nothing(device: Device, pools: Path) -> list[Path]:
+def no_watched_paths(device: Device, pools: Path) -> list[Path]:
     """Return no host paths to watch. Default for types that are not hotplugged."""
     return []
 
 
-async def nothing_to_set(plug: Plug, parts: list[Part], fresh: bool) -> None:
+async def no_live_settings(plug: DeviceContext, parts: list[Part], fresh: bool) -> None:
     """Do nothing. Default for device types without live-updatable settings."""
 
 
@@ -83,33 +85,33 @@ async def nothing_to_set(plug: Plug, parts: list[Part], fresh: bool) -> None:
 class DeviceType:
     """Definition of a device type such as `disk` or `nic`.
 
-    `look`, `is_there` and `watched` receive the storage pool directory so that they can avoid it: a container can make
-    any access to a pool hang forever.
+    `validate_on_host`, `is_present` and `watched` receive the storage pool directory so that they can avoid it: a
+    container can make any access to a pool hang forever.
 
     Attributes:
         keys: Configuration keys other than `type`.
-        rule: Validates a complete device configuration. Raises ValueError.
+        validate: Validates a complete device configuration. Raises ValueError.
         start: Creates the host-side resources and returns the parts to add to the container. Blocks. Raises
             DriverError.
         set: Applies live-updatable settings once the parts are in the container. Its last argument is true if none has
             been applied yet.
-        look: Validates a configuration against the host. Raises ValueError.
-        is_there: Returns whether an optional device is currently present on the host.
+        validate_on_host: Validates a configuration against the host. Raises ValueError.
+        is_present: Returns whether an optional device is currently present on the host.
         watched: Returns the host paths (not directories) whose creation or removal affects the device.
-        many: Whether the device covers all matching host devices, so that its parts can change while its configuration
-            does not.
+        matches_many: Whether the device covers all matching host devices, so that its parts can change while its
+            configuration does not.
         unused: Returns the configured keys that are valid for the type but have no effect on this device.
     """
 
     name: str
     keys: tuple[Key, ...]
-    rule: Callable[[Device], None]
-    start: Callable[[Plug], list[Part]]
-    set: Callable[[Plug, list[Part], bool], Awaitable[None]] = nothing_to_set
-    look: Callable[[Device, Path | None], None] = nothing_to_see
-    is_there: Callable[[Device, Path], bool] = always
-    watched: Callable[[Device, Path], list[Path]] = nothing
-    many: bool = False
+    validate: Callable[[Device], None]
+    start: Callable[[DeviceContext], list[Part]]
+    set: Callable[[DeviceContext, list[Part], bool], Awaitable[None]] = no_live_settings
+    validate_on_host: Callable[[Device, Path | None], None] = no_host_validation
+    is_present: Callable[[Device, Path], bool] = always_present
+    watched: Callable[[Device, Path], list[Path]] = no_watched_paths
+    matches_many: bool = False
     unused: Callable[[Device], list[str]] = all_keys_used
 
     @cached_property

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false, is_true, parse_integer, parse_size, size
-from lxdnode.drivers.devices import sources
-from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
-from lxdnode.drivers.devices.unix import permit
+from lxdnode.drivers.devices import source_path
+from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
+from lxdnode.drivers.devices.unix import cgroup_rules
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import idmap
-from lxdnode.drivers.runtime import mounts
-from lxdnode.drivers.runtime.configure import Mount
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.lxc import mounts
+from lxdnode.drivers.lxc.config_file import Mount
 from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
 
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")
@@ -46,9 +46,9 @@ def _check(device: Device) -> None:
         _check_volume(source)
 
 
-def _look(device: Device, pools: Path | None) -> None:
+def _check_on_host(device: Device, pools: Path | None) -> None:
     source = Path(device.get("source", ""))
-    if device.get("recursive") and not sources.in_pool(source, pools) and not source.is_dir():
+    if device.get("recursive") and not source_path.split_pool_path(source, pools) and not source.is_dir():
         raise ValueError(_RECURSIVE)
 
 
@@ -62,18 +62,18 @@ def _check_volume(source: str) -> None:
         raise ValueError(f'Unknown storage type prefix "{prefix}" found.')
 
 
-def _start(plug: Plug) -> list[Part]:
+def _start(plug: DeviceContext) -> list[Part]:
     """Return the bind mount for a host path or volume. The root disk needs no mount."""
     disk = plug.entry
     if is_root(disk):
         return []
     source = plug.path or Path(disk["source"])
-    if not sources.exists(source, plug.pools):
+    if not source_path.exists(source, plug.pools):
         if is_true(disk.get("optional")) or is_false(disk.get("required")):
             return []
         raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
-    nodes, source = permit(_in_dev(source)), _offered(plug, source, recursive, read_only)
+    nodes, source = cgroup_rules(_walk_dev(source)), _prepare_source(plug, source, recursive, read_only)
     if recursive and not source.is_dir():
         raise DriverError(_RECURSIVE)
     options = (
@@ -85,44 +85,44 @@ def _start(plug: Plug) -> list[Part]:
     return [*nodes, Mount(source, disk["path"], options)]
 
 
-def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path:
+def _prepare_source(plug: DeviceContext, source: Path, recursive: bool, read_only: bool) -> Path:
     """Return the path from which liblxc should mount a disk's source.
 
     The source is first mounted on the host if the container's root user could not mount it, or not safely.
     """
-    kept = plug.keep("disk", "mnt")
-    if not plug.path and (way := sources.in_pool(source, plug.pools)):
-        with sources.pinned(*way) as found:
+    kept = plug.state_path("disk", "mnt")
+    if not plug.path and (way := source_path.split_pool_path(source, plug.pools)):
+        with source_path.open_in_pool(*way) as found:
             # Setuid files created by container root are owned by host root in the pool.
             pinned, is_privileged = Path(f"/proc/self/fd/{found}"), not plug.idmap
-            mounts.hold(pinned, kept, recursive, read_only, set_ids=is_privileged, nodes=is_privileged)
+            mounts.bind_on_host(pinned, kept, recursive, read_only, suid=is_privileged, dev=is_privileged)
     elif source.is_block_device():
         _mount_block(plug, source, kept)
-    elif _reaches_others(plug):
-        idmap.mount(source, kept, idmap.UNCHANGED, read_only)
-    elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _is_closed(source)):
-        mounts.hold(source, kept, recursive, read_only, nodes=not plug.path)
+    elif _exposes_other_subvolumes(plug):
+        idmap.mount(source, kept, idmap.IDENTITY, read_only)
+    elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _has_private_parent(source)):
+        mounts.bind_on_host(source, kept, recursive, read_only, dev=not plug.path)
     else:
         return source
     return kept
 
 
-def _is_closed(source: Path) -> bool:
+def _has_private_parent(source: Path) -> bool:
     """Return whether a parent directory, such as /root, denies access to container root, as which liblxc runs."""
     return any(not parent.stat().st_mode & stat.S_IXOTH for parent in source.resolve().parents)
 
 
-def _reaches_others(plug: Plug) -> bool:
+def _exposes_other_subvolumes(plug: DeviceContext) -> bool:
     """Return whether a plain mount of a btrfs volume would let the container delete other volumes' subvolumes.
 
     A pool with `user_subvol_rm_allowed` permits deletion by subvolume ID, except through an ID-mapped mount.
     """
     if not plug.idmap or plug.path is None or plug.shifted:
         return False
-    return is_in_btrfs(plug.path) and idmap.can_map(plug.path)
+    return is_in_btrfs(plug.path) and idmap.supports_idmapped_mount(plug.path)
 
 
-def _in_dev(source: Path) -> Iterator[Path]:
+def _walk_dev(source: Path) -> Iterator[Path]:
     """Yield a source path under /dev and everything below it, so that its device nodes can be allowed.
 
     Other file systems such as /dev/shm are skipped, because any user can create symlinks there.
@@ -132,10 +132,10 @@ def _in_dev(source: Path) -> Iterator[Path]:
     yield source
     for name in source.iterdir() if source.is_dir() else ():
         if not name.is_symlink():
-            yield from _in_dev(name)
+            yield from _walk_dev(name)
 
 
-def _mount_block(plug: Plug, source: Path, directory: Path) -> None:
+def _mount_block(plug: DeviceContext, source: Path, directory: Path) -> None:
     """Mount a block device, detecting its file system type automatically."""
     directory.mkdir(exist_ok=True)
     options = ["-o", "ro"] if is_true(plug.entry.get("readonly")) else []
@@ -174,5 +174,5 @@ DISK = DeviceType(
     ),
     _check,
     _start,
-    look=_look,
+    validate_on_host=_check_on_host,
 )

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lxdnode.drivers.config import Key
-from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
-from lxdnode.drivers.devices.unix import OWNER_KEYS, of_host, permit
+from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
+from lxdnode.drivers.devices.unix import OWNER_KEYS, cgroup_rules, pass_host_device
 from lxdnode.drivers.errors import DriverError
 
 _PCI_DEVICES = Path("/sys/bus/pci/devices")
@@ -17,7 +17,7 @@ _DEV = Path("/dev")
 
 
 @dataclass(frozen=True)
-class _Card:
+class _Gpu:
     """A GPU with its PCI address, vendor and product IDs, and device nodes in /dev/dri."""
 
     pci: str
@@ -46,21 +46,24 @@ def _check(device: Device) -> None:
         raise ValueError("Cannot use pci, productid or vendorid when id is set")
 
 
-def _start(plug: Plug) -> list[Part]:
-    cards = [card for card in _cards() if card.matches(plug.entry)]
+def _start(plug: DeviceContext) -> list[Part]:
+    cards = [card for card in _list_gpus() if card.matches(plug.entry)]
     if not cards:
         raise DriverError("Failed to detect requested GPU device")
     nodes = [node for card in cards for node in card.nodes]
     nvidia = [card for card in cards if card.vendor == _NVIDIA]
     nodes += [_nvidia_node(card) for card in nvidia]
     shared = sorted(node for node in _DEV.glob("nvidia*") if _nvidia_number(node) is None and not node.is_dir())
-    parts = [part for node in nodes for part in of_host(plug, node)]
+    parts = [part for node in nodes for part in pass_host_device(plug, node)]
     if not nvidia:
         return parts
-    return [*parts, *(permit(shared) if plug.nvidia else (part for node in shared for part in of_host(plug, node)))]
+    return [
+        *parts,
+        *(cgroup_rules(shared) if plug.nvidia else (part for node in shared for part in pass_host_device(plug, node))),
+    ]
 
 
-def _cards() -> Iterator[_Card]:
+def _list_gpus() -> Iterator[_Gpu]:
     for device in sorted(_PCI_DEVICES.glob("*")):
         entries = sorted(_DEV / "dri" / entry.name for entry in device.glob("drm/*"))
         nodes = tuple(
@@ -68,10 +71,10 @@ def _cards() -> Iterator[_Card]:
         )  # Old kernels list `controlD64`, which has no device node.
         if nodes:
             vendor, product = ((device / name).read_text().strip().removeprefix("0x") for name in ("vendor", "device"))
-            yield _Card(device.name, vendor, product, nodes)
+            yield _Gpu(device.name, vendor, product, nodes)
 
 
-def _nvidia_node(card: _Card) -> Path:
+def _nvidia_node(card: _Gpu) -> Path:
     """Return a GPU's /dev/nvidiaN node: the one that the driver reports, or else the only one present."""
     information = _NVIDIA_CARDS / card.pci / "information"
     if information.exists():

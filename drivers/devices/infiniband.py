@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.config import Key
-from lxdnode.drivers.devices import cards, links
-from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
-from lxdnode.drivers.devices.unix import of_host
+from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
+from lxdnode.drivers.devices.nic import hotplug, sriov
+from lxdnode.drivers.devices.unix import pass_host_device
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime import netlink
-from lxdnode.drivers.runtime.configure import Nic
+from lxdnode.drivers.lxc import netlink
+from lxdnode.drivers.lxc.config_file import Nic
 
 _INTERFACES, _NODES = Path("/sys/class/net"), Path("/dev/infiniband")
 _ADDRESS = re.compile(r"([0-9a-fA-F]{2}:){7}([0-9a-fA-F]{2}|([0-9a-fA-F]{2}:){12}[0-9a-fA-F]{2})")
@@ -29,29 +29,29 @@ def _check(device: Device) -> None:
         raise ValueError("Invalid value, must be either 8 or 20 bytes of hex separated by colons")
 
 
-def _start(plug: Plug) -> list[Part]:
+def _start(plug: DeviceContext) -> list[Part]:
     """Allocate the InfiniBand interface, set its address, and return it with its device nodes."""
     parent = plug.entry["parent"]
-    if not links.exists(parent):
+    if not hotplug.exists(parent):
         raise DriverError(f"Missing parent '{parent}' for nic '{plug.name}'")
     if not (_INTERFACES / parent / "device/infiniband").exists():
         raise DriverError(f'Specified infiniband device "{parent}" not found')
     if plug.entry["nictype"] == "sriov":
-        _function, interface = cards.take(plug, parent, may_enable=False)
+        _function, interface = sriov.allocate_vf(plug, parent, may_enable=False)
     else:
         interface = parent
-        cards.lend(plug, interface)
+        sriov.save_interface(plug, interface)
     if hwaddr := plug.entry.get("hwaddr"):
-        cards.address(interface, complete(hwaddr, netlink.own_interfaces()[interface].hwaddr))
+        sriov.set_hwaddr(interface, expand_hwaddr(hwaddr, netlink.host_interfaces()[interface].hwaddr))
     name, mtu = plug.entry.get("name") or plug.volatile["name"], plug.entry.get("mtu", "")
-    nic = links.describe(plug, Nic(name, "", interface, "", mtu, "phys"), is_card=True)
-    return [nic, *(part for node in find_nodes(_INTERFACES / interface) for part in of_host(plug, node))]
+    nic = hotplug.save_physical(plug, Nic(name, "", interface, "", mtu, "phys"), is_card=True)
+    return [nic, *(part for node in find_nodes(_INTERFACES / interface) for part in pass_host_device(plug, node))]
 
 
-def complete(hwaddr: str, present: str) -> str:
+def expand_hwaddr(hwaddr: str, present: str) -> str:
     """Expand an 8-byte InfiniBand address to 20 bytes, taking the prefix from the current address `present`."""
-    words = hwaddr.split(":")
-    return ":".join([*present.split(":")[: _LENGTH - len(words)], *words])
+    octets = hwaddr.split(":")
+    return ":".join([*present.split(":")[: _LENGTH - len(octets)], *octets])
 
 
 def find_nodes(interface: Path) -> Iterator[Path]:

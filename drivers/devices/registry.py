@@ -5,16 +5,16 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path
 
-from lxdnode.drivers.devices.device import Device, DeviceType, no_more_rules
+from lxdnode.drivers.devices.device import Device, DeviceType, no_validation
 from lxdnode.drivers.devices.disk import DISK, is_root
 from lxdnode.drivers.devices.gpu import GPU
 from lxdnode.drivers.devices.infiniband import INFINIBAND
-from lxdnode.drivers.devices.nic import NIC, wired
-from lxdnode.drivers.devices.proxy import PROXY, nat_target
+from lxdnode.drivers.devices.nic.device import NIC, expand_network
+from lxdnode.drivers.devices.proxy.device import PROXY, nat_target
 from lxdnode.drivers.devices.unix import UNIX_BLOCK, UNIX_CHAR
 from lxdnode.drivers.devices.usb import USB
 
-NONE = DeviceType("none", (), no_more_rules, lambda plug: [])
+NONE = DeviceType("none", (), no_validation, lambda plug: [])
 """The `none` device type, which masks a profile's device of the same name."""
 DEVICE_TYPES: dict[str, DeviceType] = {
     kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, USB, GPU, INFINIBAND, PROXY)
@@ -45,13 +45,13 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
         if kind not in DEVICE_TYPES:
             raise ValueError(f"Invalid device type for device '{name}'")
         DEVICE_TYPES[kind].table.validate(device)
-        DEVICE_TYPES[kind].rule(device)
+        DEVICE_TYPES[kind].validate(device)
         for key in DEVICE_TYPES[kind].unused(device):
             raise ValueError(
                 f'Device validation failed for "{name}": "{key}" has no effect on this type of {kind}. Remove the key'
             )
         if expanded:
-            DEVICE_TYPES[kind].look(device, pools)
+            DEVICE_TYPES[kind].validate_on_host(device, pools)
         if kind == "disk" and not expanded:
             if device["path"] in paths:
                 raise ValueError(f"More than one disk device uses the same path: {device['path']}.")
@@ -63,7 +63,7 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
 
 def _check_targets(devices: Mapping[str, Device]) -> None:
     """Check that each NAT proxy targets a static address of this container, which no other container can get."""
-    nics = [wired(device) for device in devices.values() if device["type"] == "nic"]
+    nics = [expand_network(device) for device in devices.values() if device["type"] == "nic"]
     values = (nic.get(key) for nic in nics for key in ("ipv4.address", "ipv6.address"))
     own = {ip_address(value) for value in values if value and value != "none"}
     proxies = (device for device in devices.values() if device["type"] == "proxy")
@@ -73,15 +73,15 @@ def _check_targets(devices: Mapping[str, Device]) -> None:
 
 
 def _check_name(name: str) -> None:
-    words = 'must not start with "." character' if name.startswith(".") else ""
+    problem = 'must not start with "." character' if name.startswith(".") else ""
     if name in RESERVED:
-        words = "is reserved"
+        problem = "is reserved"
     if not _NAME.fullmatch(name):
-        words = (
+        problem = (
             "can only contain 1 to 63 alphanumeric, forward slash, hyphen, colon, underscore and full stop characters"
         )
-    if words:
-        raise ValueError(f'Device validation failed for "{name}": Name {words}')
+    if problem:
+        raise ValueError(f'Device validation failed for "{name}": Name {problem}')
 
 
 def without_kept_keys(devices: Mapping[str, Device], previous: Mapping[str, Device]) -> dict[str, Device]:

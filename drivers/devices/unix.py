@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false
-from lxdnode.drivers.devices import sources
-from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
+from lxdnode.drivers.devices import source_path
+from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import to_host
-from lxdnode.drivers.runtime.configure import Access, Mount
+from lxdnode.drivers.linux.idmap import to_host
+from lxdnode.drivers.lxc.config_file import Access, Mount
 
 OWNER_KEYS = (Key("uid", default="0"), Key("gid", default="0"), Key("mode", default="0660"))
 _LARGEST_NUMBER = 2**31 - 1
@@ -35,14 +35,14 @@ def _check(device: Device) -> None:
         raise ValueError(f"Both major and minor must be supplied for device: {path}")
 
 
-def is_there(device: Device, pools: Path) -> bool:
+def is_present(device: Device, pools: Path) -> bool:
     """Return whether a device's source node exists on the host. Devices that are not hotplugged always count as
     present.
     """
     return all(source.exists() for source in _watched(device, pools))
 
 
-def has_left(part: Part) -> bool:
+def is_source_gone(part: Part) -> bool:
     """Return whether a part is the cgroup rule of a host device node that has been removed or replaced."""
     if not isinstance(part, Access) or not part.source:
         return False
@@ -58,7 +58,7 @@ def _rule(letter: str, numbers: int) -> str:
     return f"{letter} {os.major(numbers)}:{os.minor(numbers)} rwm"
 
 
-def _comes_and_goes(device: Device) -> bool:
+def _is_hotplugged(device: Device) -> bool:
     return is_false(device.get("required")) and not device.get("major")
 
 
@@ -67,29 +67,29 @@ def _watched(device: Device, pools: Path) -> list[Path]:
 
     Paths that are inside a pool or cannot be resolved are skipped. `start` reports those errors.
     """
-    if _comes_and_goes(device):
+    if _is_hotplugged(device):
         with suppress(OSError):
-            return [] if sources.in_pool(_source(device), pools) else [_source(device)]
+            return [] if source_path.split_pool_path(_source(device), pools) else [_source(device)]
     return []
 
 
-def _look(device: Device, pools: Path | None) -> None:
+def _check_on_host(device: Device, pools: Path | None) -> None:
     if device.get("major"):
         return
     source = _source(device)
-    if sources.in_pool(source, pools):
+    if source_path.split_pool_path(source, pools):
         raise ValueError(f"Source '{source}' is inside a storage pool. Specify major and minor instead")
     if is_false(device.get("required")):
         return
     if not source.exists():
         raise ValueError("The device path doesn't exist on the host and major/minor wasn't specified.")
     mode = source.stat().st_mode
-    for type, (_, _, word) in _KINDS.items():
+    for type, (_, _, type_name) in _KINDS.items():
         if type != device["type"] and stat.S_IFMT(mode) == _KINDS[type][0]:
-            raise ValueError(f"Path specified for {device['type']} device is a {word} device.")
+            raise ValueError(f"Path specified for {device['type']} device is a {type_name} device.")
 
 
-def of_host(plug: Plug, node: Path, *, may_leave: bool = False) -> list[Part]:
+def pass_host_device(plug: DeviceContext, node: Path, *, hotplug: bool = False) -> list[Part]:
     """Pass a host character device to the container at the same path.
 
     Owner and mode come from the device configuration. The mode defaults to that of the host's node.
@@ -98,7 +98,7 @@ def of_host(plug: Plug, node: Path, *, may_leave: bool = False) -> list[Part]:
         DriverError: The node does not exist.
     """
     given = {key: plug.entry[key] for key in ("uid", "gid", "mode") if plug.entry.get(key)}
-    given["required"] = "false" if may_leave else "true"
+    given["required"] = "false" if hotplug else "true"
     try:
         mode = f"{node.stat().st_mode & 0o777:04o}"
     except OSError:
@@ -106,28 +106,28 @@ def of_host(plug: Plug, node: Path, *, may_leave: bool = False) -> list[Part]:
     return start(replace(plug, entry={"type": "unix-char", "path": str(node), "mode": mode, **given}))
 
 
-def start(plug: Plug) -> list[Part]:
+def start(plug: DeviceContext) -> list[Part]:
     """Create a device node on the host, and return its cgroup rule and bind mount.
 
     The device numbers come from the configuration or the source node. A matching existing node is reused, because it
     may be mounted.
     """
     device = plug.entry
-    kind, letter, word = _KINDS[device["type"]]
+    kind, letter, type_name = _KINDS[device["type"]]
     path = device.get("path") or device["source"]
-    major, minor, inode = _numbers(plug, kind, word)
-    node = plug.keep("unix")
+    major, minor, inode = _numbers(plug, kind, type_name)
+    node = plug.state_path("unix")
     if not _is_node(node, kind, os.makedev(major, minor)):
         node.unlink(missing_ok=True)
         os.mknod(node, kind, os.makedev(major, minor))
     os.chown(node, *to_host(plug.idmap, _integer(device, "uid", path), _integer(device, "gid", path)))
     node.chmod(parse_mode(device.get("mode") or "0660", path))
     rule = f"{letter} {major}:{minor} rwm"
-    access = Access(rule, str(_source(device)), inode) if _comes_and_goes(device) else Access(rule)
+    access = Access(rule, str(_source(device)), inode) if _is_hotplugged(device) else Access(rule)
     return [access, Mount(node, path, ("bind",), owns_target=True)]
 
 
-def permit(nodes: Iterable[Path]) -> list[Part]:
+def cgroup_rules(nodes: Iterable[Path]) -> list[Part]:
     """Return cgroup rules for host character devices that reach the container by other means, such as a disk mount."""
     found = (node.stat() for node in nodes if node.is_char_device())
     return [Access(_rule("c", one.st_rdev)) for one in found]
@@ -141,14 +141,14 @@ def _is_node(path: Path, kind: int, numbers: int) -> bool:
     return (stat.S_IFMT(found.st_mode), found.st_rdev) == (kind, numbers)
 
 
-def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int, int]:
+def _numbers(plug: DeviceContext, kind: int, type_name: str) -> tuple[int, int, int]:
     """Return the major and minor numbers, and the inode of the source node (0 if the numbers are configured)."""
     device = plug.entry
     if device.get("major"):
         path = device.get("path") or device["source"]
         return _integer(device, "major", path), _integer(device, "minor", path), 0
     source = _source(device)
-    if sources.in_pool(source, plug.pools):  # A symlink or node in a pool could refer to any host device.
+    if source_path.split_pool_path(source, plug.pools):  # A symlink or node in a pool could refer to any host device.
         raise DriverError(
             f"Source '{source}' of device '{plug.name}' is inside a storage pool. Specify major and minor instead"
         )
@@ -157,7 +157,7 @@ def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int, int]:
     except OSError:
         raise DriverError(f"Missing source '{source}' for device '{plug.name}'") from None
     if stat.S_IFMT(found.st_mode) != kind:
-        raise DriverError(f"Source '{source}' of device '{plug.name}' is not a {word} device")
+        raise DriverError(f"Source '{source}' of device '{plug.name}' is not a {type_name} device")
     return os.major(found.st_rdev), os.minor(found.st_rdev), found.st_ino
 
 
@@ -193,5 +193,9 @@ _KEYS = (
         doc="Whether the source must exist when the container starts",
     ),
 )
-UNIX_CHAR = DeviceType("unix-char", _KEYS, _check, start, look=_look, is_there=is_there, watched=_watched)
-UNIX_BLOCK = DeviceType("unix-block", _KEYS, _check, start, look=_look, is_there=is_there, watched=_watched)
+UNIX_CHAR = DeviceType(
+    "unix-char", _KEYS, _check, start, validate_on_host=_check_on_host, is_present=is_present, watched=_watched
+)
+UNIX_BLOCK = DeviceType(
+    "unix-block", _KEYS, _check, start, validate_on_host=_check_on_host, is_present=is_present, watched=_watched
+)

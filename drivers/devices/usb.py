@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_true
-from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
-from lxdnode.drivers.devices.unix import OWNER_KEYS, of_host
+from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
+from lxdnode.drivers.devices.unix import OWNER_KEYS, pass_host_device
 from lxdnode.drivers.errors import DriverError
 
 _DEVICES = Path("/sys/bus/usb/devices")
@@ -17,7 +17,7 @@ def _check(device: Device) -> None:
         raise ValueError("Missing vendorid for USB device.")
 
 
-def _start(plug: Plug) -> list[Part]:
+def _start(plug: DeviceContext) -> list[Part]:
     """Pass all currently matching USB devices, if any, to the container.
 
     A device that was just unplugged is skipped, unless `required` is set.
@@ -25,7 +25,7 @@ def _start(plug: Plug) -> list[Part]:
     parts: list[Part] = []
     for node in _matching(plug.entry):
         try:
-            parts += of_host(plug, node, may_leave=True)
+            parts += pass_host_device(plug, node, hotplug=True)
         except DriverError:
             if is_true(plug.entry.get("required")):
                 raise
@@ -36,7 +36,7 @@ def _matching(device: Device) -> Iterator[Path]:
     """Yield the nodes of USB devices with the configured vendor and product ID. USB interface entries are skipped."""
     for found in sorted(_DEVICES.glob("*")):
         try:
-            vendor, product, bus, number = ((found / name).read_text().strip() for name in _NUMBERS)
+            vendor, product, bus, number = ((found / name).read_text().strip() for name in _SYSFS_ATTRIBUTES)
         except OSError:
             continue
         if vendor == device["vendorid"] and device.get("productid", "") in ("", product):
@@ -48,11 +48,11 @@ def _watched(device: Device, pools: Path) -> list[Path]:
     return [_NODES / "bus", *(bus / "device" for bus in _NODES.glob("*"))]
 
 
-_NUMBERS = ("idVendor", "idProduct", "busnum", "devnum")
+_SYSFS_ATTRIBUTES = ("idVendor", "idProduct", "busnum", "devnum")
 _KEYS = (
     Key("vendorid", doc="USB vendor ID (four hexadecimal digits)"),
     Key("productid", doc="USB product ID (four hexadecimal digits); any product if unset"),
     *OWNER_KEYS,
     Key("required", boolean, "false", doc="Whether the start fails if a device node cannot be created"),
 )
-USB = DeviceType("usb", _KEYS, _check, _start, watched=_watched, many=True)
+USB = DeviceType("usb", _KEYS, _check, _start, watched=_watched, matches_many=True)

@@ -28,7 +28,7 @@ def number(name: str) -> int:
     return _NUMBERS[canonical(name)]
 
 
-def named(number: int) -> str:
+def name_of(number: int) -> str:
     """Return the architecture name for one of LXD's numeric IDs, or "" if unknown."""
     return next((name for name, known in _NUMBERS.items() if known == number), "")
 

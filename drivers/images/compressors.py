@@ -1,9 +1,11 @@
-"""Validate compression algorithms for images and backups, such as `zstd`, `xz -9` or `none`, and build their commands."""
+"""Validate compression algorithms for images and backups, such as `zstd`, `xz -9` or `none`, and build
+their commands.
+"""
 
 import re
 import shutil
 
-from lxdnode.drivers import jail
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 
 PROGRAMS = ("bzip2", "gzip", "lzma", "pigz", "pzstd", "xz", "zstd")
@@ -18,7 +20,7 @@ def check(name: str) -> None:
         ValueError: The algorithm is unsupported or not installed, or an option is malformed.
     """
     program, *options = name.split() or [""]
-    if program != "none" and ("/" in program or shutil.which(program, path=jail.PATH) is None):
+    if program != "none" and ("/" in program or shutil.which(program, path=sandbox.PATH) is None):
         raise ValueError(f'exec: "{program}": executable file not found in $PATH')
     if program not in ("none", *PROGRAMS) or not all(map(_OPTION.fullmatch, options)):
         raise ValueError(f'Invalid compression algorithm "{name}"')

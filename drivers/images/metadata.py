@@ -17,22 +17,22 @@ import structlog
 import trio
 import yaml
 
-from lxdnode.drivers import jail
-from lxdnode.drivers.errors import DriverError, explain
-from lxdnode.drivers.host import inode_flags
+from lxdnode.drivers import sandbox
+from lxdnode.drivers.errors import DriverError, format_os_error
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.templating.tags import render
-from lxdnode.drivers.images.templating.values import TemplateError, check_time, shown, to_bytes
+from lxdnode.drivers.images.templating.values import TemplateError, check_time, to_bytes, to_string
 from lxdnode.drivers.images.unpack import detect
-from lxdnode.drivers.runtime.files import NEW, Attributes, Root
+from lxdnode.drivers.linux import inode_flags
+from lxdnode.drivers.lxc.files import TEMP_NAME, Attributes, Root
 
 logger = structlog.get_logger(__name__)
 NAME, TEMPLATES = "metadata.yaml", "templates"
-LIMIT = 1 << 20
+MAX_FILE_SIZE = 1 << 20
 """Maximum size in bytes of a metadata or template file, which is read into memory."""
-_DEEPEST = 100
+_MAX_DEPTH = 100
 """Maximum YAML nesting depth. Older libyaml has no limit and crashes with a stack overflow."""
-MOST = 100_000
+MAX_YAML_NODES = 100_000
 """Maximum number of YAML nodes. Each takes about 10 microseconds, and one megabyte can hold half a million. A backup
 with hundreds of snapshots needs a tenth of this limit.
 """
@@ -72,7 +72,7 @@ async def read(archive: Path) -> Metadata:
             if "Not found in archive" not in str(error):
                 raise
             await _extract(archive, compression, f"./{NAME}", out)  # The name that `tar -C DIR -cf IMAGE .` produces.
-        text = os.pread(out, LIMIT, 0)
+        text = os.pread(out, MAX_FILE_SIZE, 0)
     except DriverError as error:
         raise DriverError(f"Could not extract image metadata.yaml from tar: {error}") from None
     finally:
@@ -82,8 +82,8 @@ async def read(archive: Path) -> Metadata:
 
 async def _extract(archive: Path, compression: str, name: str, out: int) -> None:
     # The file size limit kills tar if the file is too large. `--occurrence` stops it at the first match.
-    argv = ("prlimit", f"--fsize={LIMIT}", "tar", compression, "--occurrence=1", "-O", "-xf", "/image", name)
-    await jail.run(*argv, reads={"/image": archive}, stdout=out)
+    argv = ("prlimit", f"--fsize={MAX_FILE_SIZE}", "tar", compression, "--occurrence=1", "-O", "-xf", "/image", name)
+    await sandbox.run(*argv, reads={"/image": archive}, stdout=out)
 
 
 def decode(text: bytes) -> Metadata:
@@ -93,12 +93,12 @@ def decode(text: bytes) -> Metadata:
         DriverError: The text is malformed.
     """
     try:
-        return msgspec.convert(_without_nulls(load_plain(text)) or {}, Metadata, strict=False)
+        return msgspec.convert(_without_nulls(load_untrusted_yaml(text)) or {}, Metadata, strict=False)
     except (yaml.YAMLError, msgspec.ValidationError, RecursionError) as error:
         raise DriverError(f"Could not parse metadata.yaml: {error}") from None
 
 
-def load_plain(text: bytes) -> Any:
+def load_untrusted_yaml(text: bytes) -> Any:
     """Parse untrusted YAML into dicts, lists and strings. Call from a worker thread; it can take two seconds.
 
     Scalars stay strings, so that a version like 18.04 does not become a number. The caller converts them.
@@ -107,26 +107,26 @@ def load_plain(text: bytes) -> Any:
         yaml.YAMLError: The text is malformed, too large or too deep, or uses aliases or %TAG, which can expand without
             bound.
     """
-    _refuse_tag_directives(text)
+    _reject_tag_directives(text)
     depth = 0
     for number, event in enumerate(yaml.parse(text, Loader=yaml.CBaseLoader)):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
-        if depth > _DEEPEST:
-            raise yaml.YAMLError(f"nesting depth is more than {_DEEPEST}")
+        if depth > _MAX_DEPTH:
+            raise yaml.YAMLError(f"nesting depth is more than {_MAX_DEPTH}")
         if isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("YAML aliases are not supported: replace them with their values")
-        if number > MOST:
-            raise yaml.YAMLError(f"the document has more than {MOST} elements")
+        if number > MAX_YAML_NODES:
+            raise yaml.YAMLError(f"the document has more than {MAX_YAML_NODES} elements")
     return yaml.load(text, Loader=yaml.CBaseLoader)
 
 
-def _refuse_tag_directives(text: bytes) -> None:
+def _reject_tag_directives(text: bytes) -> None:
     """Reject %TAG directives by scanning tokens. The parser would first compare them pairwise while holding the GIL."""
     for number, token in enumerate(yaml.scan(text, Loader=yaml.CBaseLoader)):
         if isinstance(token, yaml.DirectiveToken) and token.name == "TAG":
             raise yaml.YAMLError("%TAG directives are not supported: remove them")
-        if number > 3 * MOST:  # Each node can come with a comma and a colon.
-            raise yaml.YAMLError(f"the document has more than {MOST} elements")
+        if number > 3 * MAX_YAML_NODES:  # Each node can come with a comma and a colon.
+            raise yaml.YAMLError(f"the document has more than {MAX_YAML_NODES} elements")
 
 
 def encode(metadata: Metadata) -> bytes:
@@ -155,13 +155,13 @@ def _without_nulls(document: Any) -> Any:
     return {key: _without_nulls(value) for key, value in document.items() if value not in ("null", "~", "")}
 
 
-def text_in(volume: Path) -> bytes | None:
+def read_from_volume(volume: Path) -> bytes | None:
     """Return the contents of a volume's `metadata.yaml`, or None if it has none."""
     with _files(volume) as files:
         return _read(files, NAME)
 
 
-def replace_in(volume: Path, text: bytes) -> None:
+def write_to_volume(volume: Path, text: bytes) -> None:
     """Replace a volume's `metadata.yaml`."""
     with _files(volume) as files:
         files.replace(NAME, text)
@@ -173,7 +173,7 @@ def list_templates(volume: Path) -> list[str]:
         if TEMPLATES not in files.list("/"):
             return []
     with _files(volume / TEMPLATES) as templates:
-        return sorted(name for name in templates.list("/") if name != NEW)
+        return sorted(name for name in templates.list("/") if name != TEMP_NAME)
 
 
 def read_template(volume: Path, name: str) -> bytes | None:
@@ -208,22 +208,22 @@ def delete_template(volume: Path, name: str) -> None:
 
 def check_template(name: str) -> None:
     """Raise `DriverError` if `name` is not a valid template file name."""
-    if not name or "/" in name or "\0" in name or name in (".", "..", NEW):
+    if not name or "/" in name or "\0" in name or name in (".", "..", TEMP_NAME):
         raise DriverError("Invalid template filename")
 
 
 @contextmanager
-def _files(folder: Path) -> Iterator[Root]:
+def _files(directory: Path) -> Iterator[Root]:
     try:
-        with Root(folder, ()) as root:
+        with Root(directory, ()) as root:
             yield root
     except OSError as error:
-        raise DriverError(f"{folder}: {error.filename}: {error.strerror}") from None
+        raise DriverError(f"{directory}: {error.filename}: {error.strerror}") from None
 
 
 def _read(files: Root, name: str) -> bytes | None:
     try:
-        return files.read(name, LIMIT)
+        return files.read(name, MAX_FILE_SIZE)
     except FileNotFoundError:
         return None
 
@@ -231,9 +231,9 @@ def _read(files: Root, name: str) -> bytes | None:
 # Template rendering.
 
 _MODE, _PARENT_MODE = 0o644, 0o755
-_MOST_DUE = 64
+_MAX_TEMPLATES = 64
 """Maximum templates per start. Each can take half a second, and autostarted containers wait for each other."""
-_SECONDS = 10
+_RENDER_CPU_SECONDS = 10
 """Total CPU seconds for all templates, since the step budget underestimates some work. Wall time would fail on a busy
 host.
 """
@@ -254,20 +254,20 @@ def render_templates(volume: Path, root: Root, triggers: Collection[str], contex
     Raises:
         DriverError: A template failed. The container must not start without the file.
     """
-    text = text_in(volume)
+    text = read_from_volume(volume)
     if text is None:
         return
     found = decode(text).templates.items()
     due = [(path, template, trigger) for path, template in found for trigger in triggers if trigger in template.when]
-    if len(due) > _MOST_DUE:
-        raise DriverError(f"The container has {len(due)} templates to render, but the limit is {_MOST_DUE}")
-    end = time.thread_time() + _SECONDS
+    if len(due) > _MAX_TEMPLATES:
+        raise DriverError(f"The container has {len(due)} templates to render, but the limit is {_MAX_TEMPLATES}")
+    deadline = time.thread_time() + _RENDER_CPU_SECONDS
     for path, template, trigger in due:
-        _render(volume, root, path, template, trigger, context, end)
+        _render(volume, root, path, template, trigger, context, deadline)
 
 
 def _render(
-    volume: Path, root: Root, path: str, template: Template, trigger: str, context: Context, end: float
+    volume: Path, root: Root, path: str, template: Template, trigger: str, context: Context, deadline: float
 ) -> None:
     try:
         exists = _exists(root, path)
@@ -276,11 +276,11 @@ def _render(
         if exists and _is_protected(root, path):  # The owner has locked the file so that nothing rewrites it.
             logger.warning("template skipped: the file is immutable or append-only", volume=str(volume), path=path)
             return
-        text = render(_source(volume, template.template), _variables(path, template, trigger, context), end)
-        _write(root, path, text, exists, end)
+        text = render(_source(volume, template.template), _variables(path, template, trigger, context), deadline)
+        _write(root, path, text, exists, deadline)
     except (DriverError, TemplateError, OSError, ValueError, RecursionError, OverflowError) as error:
-        words = explain(error) if isinstance(error, OSError) else error
-        raise DriverError(f"Failed to render template {template.template} for {path}: {words}") from None
+        reason = format_os_error(error) if isinstance(error, OSError) else error
+        raise DriverError(f"Failed to render template {template.template} for {path}: {reason}") from None
 
 
 def _source(volume: Path, name: str) -> str:
@@ -292,7 +292,7 @@ def _source(volume: Path, name: str) -> str:
 
 def _variables(path: str, template: Template, trigger: str, context: Context) -> dict[str, Any]:
     def config_get(key: Any = "", default: Any = "") -> Any:
-        value = context.config.get(shown(key))
+        value = context.config.get(to_string(key))
         return default if value is None else value.rstrip("\r\n")
 
     return {
@@ -308,7 +308,7 @@ def _variables(path: str, template: Template, trigger: str, context: Context) ->
 
 
 def _is_protected(root: Root, path: str) -> bool:
-    with suppress(FileNotFoundError), root.at(path) as descriptor:
+    with suppress(FileNotFoundError), root.open_path(path) as descriptor:
         return inode_flags.is_protected("", descriptor)
     return False  # A dangling symlink.
 
@@ -321,11 +321,11 @@ def _exists(root: Root, path: str) -> bool:
     return True
 
 
-def _write(root: Root, path: str, text: str, exists: bool, end: float) -> None:
+def _write(root: Root, path: str, text: str, exists: bool, deadline: float) -> None:
     """Write a rendered file. An existing file keeps its owner and mode; new files and parents belong to root."""
     if not exists:
         for parent in reversed(PurePosixPath(path).parents):
-            check_time(end)  # With long symlinks each lookup takes milliseconds, and there may be thousands.
+            check_time(deadline)  # With long symlinks each lookup takes milliseconds, and there may be thousands.
             if str(parent) not in ("/", ".") and not _exists(root, str(parent)):
                 root.make_directory(str(parent), Attributes(mode=_PARENT_MODE))
     with open(root.create(path, Attributes(mode=None if exists else _MODE)), "wb") as file:

@@ -9,19 +9,19 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers import jail
-from lxdnode.drivers.host.idmap import IdMap, to_container
-from lxdnode.drivers.host.walk import upwards
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.metadata import NAME
+from lxdnode.drivers.linux.idmap import IdMap, to_container
+from lxdnode.drivers.linux.walk import walk_bottom_up
 from lxdnode.drivers.storage.base import is_directory
 
 _BLOCK = 1 << 20
 _OPTIONS = ("--sort=name", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 # Omit tar's PID and the atime and ctime, to keep the output reproducible.
-_PLAIN = ("--format=posix", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime")
+_REPRODUCIBLE_OPTIONS = ("--format=posix", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime")
 # Skip holes, since a 16 TB sparse file is free to create. Later format versions put tar's PID into names.
-_HOLES = ("--sparse", "--sparse-version=0.0")
+_SPARSE_OPTIONS = ("--sparse", "--sparse-version=0.0")
 
 
 async def pack(
@@ -50,8 +50,8 @@ async def pack(
         (texts / NAME).write_bytes(metadata)
         os.utime(texts / NAME, (0, 0))
         mapped = await trio.to_thread.run_sync(_owner_maps, volume / "rootfs", shifted, texts, "/texts")
-        async with jail.running(
-            *("tar", *compressors.for_tar(compressor), *_OPTIONS, *_PLAIN, *_HOLES, *mapped),
+        async with sandbox.running(
+            *("tar", *compressors.for_tar(compressor), *_OPTIONS, *_REPRODUCIBLE_OPTIONS, *_SPARSE_OPTIONS, *mapped),
             *("-cf", "-", "-C", "/texts", NAME, "-C", "/volume", *parts),
             name=f"packing {volume}",
             reads={"/texts": texts, "/volume": volume},
@@ -62,14 +62,14 @@ async def pack(
                 await write(bytes(block))
 
 
-def _owner_maps(root: Path, entries: IdMap, scratch: Path, seen: str) -> list[str]:
+def _owner_maps(root: Path, entries: IdMap, scratch: Path, sandbox_path: str) -> list[str]:
     """Return the tar options that unshift file ownership, or none if `entries` is empty.
 
     tar's owner maps do not support ranges, so every owner under `root` is listed.
 
     Args:
         scratch: Directory in which to write the map files.
-        seen: Path of `scratch` inside the sandbox.
+        sandbox_path: Path of `scratch` inside the sandbox.
     """
     if not entries:
         return []
@@ -80,13 +80,13 @@ def _owner_maps(root: Path, entries: IdMap, scratch: Path, seen: str) -> list[st
     }
     for kind, found in kinds.items():
         (scratch / kind).write_text("".join(f"+{old} +{new}\n" for old, new in sorted(found.items())))
-    return [f"--{kind}-map={seen}/{kind}" for kind in kinds]
+    return [f"--{kind}-map={sandbox_path}/{kind}" for kind in kinds]
 
 
 def _owners(root: Path) -> tuple[set[int], set[int]]:
     """Return all UIDs and GIDs that own a file under `root`."""
     users, groups = set(), set()
-    for directory in upwards(root):
+    for directory in walk_bottom_up(root):
         for name in chain(["."], directory.names()):
             status = os.stat(name, dir_fd=directory.descriptor, follow_symlinks=False)
             users.add(status.st_uid)

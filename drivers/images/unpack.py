@@ -15,18 +15,18 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers import jail
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import tree
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE, is_directory
 
 _ATTRIBUTES = ("--numeric-owner", "-p", "--acls", "--xattrs", "--xattrs-include=*")
 _DEVICES = tuple(f"--exclude={path}" for path in ("dev/*", "./dev/*", "rootfs/dev/*", "./rootfs/dev/*"))
-LIMIT = 32 << 20
+MAX_CACHED_SIZE = 32 << 20
 """Maximum decompressed size in bytes to cache. Above it, writing the files costs more than decompression."""
 _BLOCK = 1 << 20
 _HEAD = 512
-_ENDS_WELL = r"""test "$(
+_NO_TRAILING_DATA = r"""test "$(
     { tar "$0" -tf /image --ignore-zeros --block-number 2>&1 || echo failed; } | sed -nE '
         /: trailing garbage after EOF|^failed$/ { p; q }
         s/^block [0-9]+: \*\* Block of NULs \*\*$/zeros/p
@@ -36,7 +36,7 @@ _ENDS_WELL = r"""test "$(
 """Checks for files, tar's end-of-archive blocks, and nothing else. bzip2 only warns about trailing data."""
 _HAS_FILES = 'tar "$0" -tf /image | grep -qE "^[./]*rootfs/."'
 """Stops at the first match. With `--occurrence`, tar would read the entire image."""
-_HAS_ROOT = f'{_HAS_FILES} || {{ tar "$0" -tf /image | grep -qE "^[./]*rootfs/?$" && {_ENDS_WELL}; }}'
+_HAS_ROOT = f'{_HAS_FILES} || {{ tar "$0" -tf /image | grep -qE "^[./]*rootfs/?$" && {_NO_TRAILING_DATA}; }}'
 """An empty rootfs counts only if nothing follows the tarball, since a metadata tarball may contain one too."""
 
 
@@ -86,7 +86,7 @@ def detect(path: Path) -> Format:
     raise DriverError("Unsupported compression")
 
 
-async def check_halves(image: Path, rootfs: Path | None) -> None:
+async def check_split(image: Path, rootfs: Path | None) -> None:
     """Check that an image is divided into metadata and rootfs files as its author intended.
 
     The fingerprint covers only the concatenated bytes, so it does not detect a moved boundary. A unified image must
@@ -95,15 +95,15 @@ async def check_halves(image: Path, rootfs: Path | None) -> None:
     Raises:
         DriverError: The files are divided incorrectly.
     """
-    words = "The metadata or rootfs file of the split image is incomplete" if rootfs else "Image is missing a rootfs"
+    message = "The metadata or rootfs file of the split image is incomplete" if rootfs else "Image is missing a rootfs"
     try:
         kind = detect(image)
-        await jail.run("sh", "-c", _ENDS_WELL if rootfs else _HAS_ROOT, kind.tar, reads={"/image": image})
+        await sandbox.run("sh", "-c", _NO_TRAILING_DATA if rootfs else _HAS_ROOT, kind.tar, reads={"/image": image})
         detect(rootfs or image)
     except DriverError as error:
-        raise DriverError(words) from error
+        raise DriverError(message) from error
     if rootfs and kind.extension == ".tar" and (await trio.Path(image).stat()).st_size % _HEAD:
-        raise DriverError(words)  # tar ignores a trailing partial block.
+        raise DriverError(message)  # tar ignores a trailing partial block.
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:
@@ -115,7 +115,9 @@ async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> No
         DriverError: Unpacking failed. The caller must remove the partial result.
     """
     await _extract(image, target)
-    await tree.remove(target / STATE)  # It could be mistaken for the container's own CRIU checkpoint, which is trusted.
+    await fsutil.remove(
+        target / STATE
+    )  # It could be mistaken for the container's own CRIU checkpoint, which is trusted.
     if rootfs is not None:
         root = target / "rootfs"
         _make_root(root, image)
@@ -148,21 +150,23 @@ async def _extract(archive: Path, target: Path) -> None:
 
 async def _unsquash(archive: Path, target: Path) -> None:
     argv = ("unsquashfs", "-f", "-n", "-d", "/target", "/image")
-    await jail.run(*argv, reads={"/image": archive}, writes={"/target": target})
+    await sandbox.run(*argv, reads={"/image": archive}, writes={"/target": target})
 
 
 async def _untar(archive: Path, kind: Format, target: Path) -> None:
     plain = await trio.to_thread.run_sync(inflate, archive) if kind.extension == ".tar.gz" else None
     excluded = _DEVICES if _in_user_namespace() else ()
-    option = "--no-auto-compress" if plain else _fastest(kind)
+    option = "--no-auto-compress" if plain else _decompress_option(kind)
     argv = ("tar", option, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
     async with await trio.open_file(plain.path if plain else archive, "rb") as source:
-        await jail.run(*argv, stdin=source.fileno(), writes={"/target": target})
+        await sandbox.run(*argv, stdin=source.fileno(), writes={"/target": target})
 
 
-def _fastest(kind: Format) -> str:
+def _decompress_option(kind: Format) -> str:
     """Return tar's decompression option for a format, preferring pigz, which is at least twice as fast as gzip."""
-    return "--use-compress-program=pigz" if kind.tar == "--gzip" and shutil.which("pigz", path=jail.PATH) else kind.tar
+    return (
+        "--use-compress-program=pigz" if kind.tar == "--gzip" and shutil.which("pigz", path=sandbox.PATH) else kind.tar
+    )
 
 
 async def _explain(error: DriverError, archive: Path, target: Path) -> DriverError:
@@ -177,7 +181,7 @@ def _in_user_namespace() -> bool:
     return Path("/proc/self/uid_map").read_text().split() != ["0", "0", "4294967295"]
 
 
-class Memory:
+class MemoryFile:
     """An in-memory file (memfd) that other processes can open by `path` while this object exists."""
 
     def __init__(self) -> None:
@@ -197,26 +201,26 @@ class Memory:
         os.close(self._descriptor)
 
 
-def inflate(archive: Path) -> Memory | None:
+def inflate(archive: Path) -> MemoryFile | None:
     """Decompress a gzip file into memory, caching the last result. Call from a worker thread.
 
     Returns None if the file is too large or corrupt. tar then handles it and reports any error.
     """
     found = archive.stat()
     # Python skips trailing zero padding byte by byte, and it does not count towards the output.
-    if found.st_size > LIMIT:
+    if found.st_size > MAX_CACHED_SIZE:
         return None
     return _inflate(archive, found.st_ino, found.st_size, found.st_mtime_ns)
 
 
 @lru_cache(maxsize=1)
-def _inflate(archive: Path, *_identity: int) -> Memory | None:
-    memory = Memory()
+def _inflate(archive: Path, *_identity: int) -> MemoryFile | None:
+    memory = MemoryFile()
     try:
         with gzip.open(archive) as file:
             while data := file.read(_BLOCK):
                 memory.write(data)
-                if memory.size > LIMIT:
+                if memory.size > MAX_CACHED_SIZE:
                     return None
     except (OSError, EOFError, zlib.error):
         return None

@@ -15,12 +15,12 @@ from lxdnode.drivers.errors import DriverError
 Interface = IPv4Interface | IPv6Interface
 Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
 
-Question = Callable[[str], Awaitable[bool]]
+Probe = Callable[[str], Awaitable[bool]]
 
 _TRIES = 100
-_ANSWER_LIMIT = 1.0
+_PROBE_TIMEOUT = 1.0
 """Seconds to wait for a probed host to respond."""
-_NOBODY = {False: "203.0.113.1", True: "2001:db8::1"}
+_UNUSED_ADDRESS = {False: "203.0.113.1", True: "2001:db8::1"}
 """Documentation addresses that no host has (RFC 5737, RFC 3849), keyed by whether IPv6 is needed."""
 
 
@@ -48,7 +48,7 @@ def ranges(value: str, interface: Interface) -> list[tuple[str, str]]:
     return found
 
 
-async def choose(version: int, routes: Iterable[Subnet]) -> str:
+async def choose_subnet(version: int, routes: Iterable[Subnet]) -> str:
     """Return a bridge address in CIDR notation, in a random subnet that has no route and no responding hosts.
 
     Raises:
@@ -56,10 +56,10 @@ async def choose(version: int, routes: Iterable[Subnet]) -> str:
     """
     taken = [route for route in routes if route.version == version and route.prefixlen > 0]
     for _ in range(_TRIES):
-        interface = _draw(version)
+        interface = _random_subnet(version)
         if any(_overlap(interface.network, route) for route in taken):
             continue
-        if not await _answers(_probes(interface)):
+        if not await _any_host_responds(_probes(interface)):
             return str(interface)
     raise DriverError(f"Failed to automatically find an unused IPv{version} subnet, manual configuration required")
 
@@ -78,7 +78,7 @@ def has_ipv6() -> bool:
     return path.exists() and path.read_text().strip() == "0"
 
 
-def _draw(version: int) -> Interface:
+def _random_subnet(version: int) -> Interface:
     pick: Callable[[int, int], int] = random.SystemRandom().randint
     if version == 4:
         return ipaddress.IPv4Interface(f"10.{pick(0, 254)}.{pick(0, 254)}.1/24")
@@ -95,25 +95,25 @@ def _probes(interface: Interface) -> list[str]:
     return [str(subnet[1]), str(subnet[-2])] if interface.version == 4 else [str(subnet[1])]
 
 
-async def _answers(hosts: list[str]) -> bool:
+async def _any_host_responds(hosts: list[str]) -> bool:
     """Return whether any routable host responds to ping or on TCP port 22. The probes run concurrently."""
-    asked = [(question, host) for host in hosts if _has_route(host) for question in (_ping, _connect)]
-    return await _any_holds(asked)
+    probes = [(probe, host) for host in hosts if _has_route(host) for probe in (_ping, _connect)]
+    return await _any_probe_succeeds(probes)
 
 
-async def _any_holds(asked: Sequence[tuple[Question, str]]) -> bool:
+async def _any_probe_succeeds(probes: Sequence[tuple[Probe, str]]) -> bool:
     found = False
 
-    async def ask(question: Question, host: str) -> None:
+    async def run_probe(probe: Probe, host: str) -> None:
         nonlocal found
-        with trio.move_on_after(_ANSWER_LIMIT):
-            if await question(host):
+        with trio.move_on_after(_PROBE_TIMEOUT):
+            if await probe(host):
                 found = True
                 nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        for question, host in asked:
-            nursery.start_soon(ask, question, host)
+        for probe, host in probes:
+            nursery.start_soon(run_probe, probe, host)
     return found
 
 
@@ -127,10 +127,10 @@ async def _ping(host: str) -> bool:
 
 async def _connect(host: str) -> bool:
     """Return whether a host accepts connections on port 22, ignoring transparent proxies that accept everything."""
-    return await _opens(host) and not await _opens(_NOBODY[":" in host])
+    return await _is_ssh_port_open(host) and not await _is_ssh_port_open(_UNUSED_ADDRESS[":" in host])
 
 
-async def _opens(host: str) -> bool:
+async def _is_ssh_port_open(host: str) -> bool:
     try:
         stream = await trio.open_tcp_stream(host, 22)
     except OSError:

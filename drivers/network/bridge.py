@@ -15,10 +15,10 @@ from pyroute2.netlink.exceptions import NetlinkError
 
 from lxdnode.drivers.config import is_false, parse_integer
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.network import openvswitch, ports, steering
+from lxdnode.drivers.lxc.netlink import Interface
+from lxdnode.drivers.network import fan_bpf, openvswitch, ports
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK, is_set, tunnels
-from lxdnode.drivers.runtime.netlink import Interface
 
 _FAMILIES = {4: 2, 6: 10}
 _ADDRESSES = ("ipv4.address", "ipv6.address")
@@ -45,34 +45,34 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
     Raises:
         DriverError: The configuration could not be applied.
     """
-    with IPRoute() as kernel, _named(name):
-        hwaddr = config.get("bridge.hwaddr") or _hwaddr(kernel, name)
-        before = _find_right(kernel, name, config)
-        index = before or _create(kernel, name, config)
+    with IPRoute() as ipr, _translate_errors(name):
+        hwaddr = config.get("bridge.hwaddr") or _hwaddr(ipr, name)
+        before = _find_or_discard(ipr, name, config)
+        index = before or _create(ipr, name, config)
         mtu = default_mtu(config)
         # Always set the MAC explicitly, or the bridge would take that of a port. Keep it across a driver change,
         # because containers cache it.
-        hwaddr = hwaddr or _hwaddr(kernel, name)
+        hwaddr = hwaddr or _hwaddr(ipr, name)
         if is_switch(config):
             openvswitch.pin(name, mtu, hwaddr)
         # First, because the IPv6 sysctls do not exist below an MTU of 1280.
-        kernel.link("set", index=index, mtu=mtu, address=hwaddr)
+        ipr.link("set", index=index, mtu=mtu, address=hwaddr)
         if is_set(config, "ipv6.address") or not config.get("bridge.external_interfaces"):
-            ports.heed_no_router(name)
+            ports.disable_ra_and_redirects(name)
         if is_set(config, "ipv6.address"):
             _prepare_ipv6(name)
-        kernel.link("set", index=index, state="up")
-        _ensure_tunnels(kernel, name, index, config, mtu)
-        _ensure_ports(kernel, name, config)
+        ipr.link("set", index=index, state="up")
+        _ensure_tunnels(ipr, name, index, config, mtu)
+        _ensure_ports(ipr, name, config)
         for version in _FAMILIES:
-            _ensure_addresses(kernel, index, version, config)
-            _ensure_routes(kernel, index, version, config)
+            _ensure_addresses(ipr, index, version, config)
+            _ensure_routes(ipr, index, version, config)
             if is_set(config, f"ipv{version}.address") and not is_false(config.get(f"ipv{version}.routing")):
-                _forward(version)
+                _enable_forwarding(version)
         return before is None
 
 
-def damage(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interface]) -> str:
+def describe_drift(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interface]) -> str:
     """Describe how a bridge was broken since it was set up (deleted, down or missing addresses), or return ""."""
     found = interfaces.get(name)
     if found is None:
@@ -86,29 +86,29 @@ def damage(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interf
 
 def remove(name: str) -> None:
     """Delete a bridge and its tunnels if they exist. External interfaces are only detached."""
-    with IPRoute() as kernel, _named(name):
-        index = _find(kernel, name)
-        for link in _own_tunnels(kernel, name, index):
-            kernel.link("del", index=link["index"])
+    with IPRoute() as ipr, _translate_errors(name):
+        index = _find(ipr, name)
+        for link in _own_tunnels(ipr, name, index):
+            ipr.link("del", index=link["index"])
         if index is not None:
-            _delete(kernel, name, index)
+            _delete(ipr, name, index)
 
 
 def ensure_ports(name: str, config: Mapping[str, str]) -> None:
     """Attach the configured external interfaces that now exist to a bridge."""
-    with IPRoute() as kernel, _named(name):
-        if _find(kernel, name):
-            _ensure_ports(kernel, name, config)
+    with IPRoute() as ipr, _translate_errors(name):
+        if _find(ipr, name):
+            _ensure_ports(ipr, name, config)
 
 
 def exists(name: str) -> bool:
     """Return whether this host has an interface with the given name."""
-    with IPRoute() as kernel:
-        return _find(kernel, name) is not None
+    with IPRoute() as ipr:
+        return _find(ipr, name) is not None
 
 
 @contextmanager
-def _named(name: str) -> Iterator[None]:
+def _translate_errors(name: str) -> Iterator[None]:
     """Convert netlink and OS errors into a `DriverError` that names the network."""
     try:
         yield
@@ -118,20 +118,20 @@ def _named(name: str) -> Iterator[None]:
         raise DriverError(f"Network '{name}': {error}") from None
 
 
-def _find(kernel: IPRoute, name: str) -> int | None:
-    found = kernel.link_lookup(ifname=name)
+def _find(ipr: IPRoute, name: str) -> int | None:
+    found = ipr.link_lookup(ifname=name)
     return found[0] if found else None
 
 
-def _link(kernel: IPRoute, index: int) -> Any:
-    (link,) = kernel.get_links(index)
+def _link(ipr: IPRoute, index: int) -> Any:
+    (link,) = ipr.get_links(index)
     return link
 
 
-def _hwaddr(kernel: IPRoute, name: str) -> str:
+def _hwaddr(ipr: IPRoute, name: str) -> str:
     """Return an interface's MAC address, or "" if the interface does not exist."""
-    index = _find(kernel, name)
-    return str(_link(kernel, index).get_attr("IFLA_ADDRESS")) if index else ""
+    index = _find(ipr, name)
+    return str(_link(ipr, index).get_attr("IFLA_ADDRESS")) if index else ""
 
 
 def is_switch(config: Mapping[str, str]) -> bool:
@@ -139,31 +139,31 @@ def is_switch(config: Mapping[str, str]) -> bool:
     return config.get("bridge.driver") == "openvswitch"
 
 
-def _find_right(kernel: IPRoute, name: str, config: Mapping[str, str]) -> int | None:
+def _find_or_discard(ipr: IPRoute, name: str, config: Mapping[str, str]) -> int | None:
     """Return the index of the existing bridge, or None.
 
     A bridge of the wrong driver is deleted. Its ports are attached to the new bridge later.
     """
-    index = _find(kernel, name)
+    index = _find(ipr, name)
     if index is None or openvswitch.is_switch(name) == is_switch(config):
         return index
-    _delete(kernel, name, index)
+    _delete(ipr, name, index)
     return None
 
 
-def _delete(kernel: IPRoute, name: str, index: int) -> None:
+def _delete(ipr: IPRoute, name: str, index: int) -> None:
     if openvswitch.is_switch(name):
         openvswitch.remove(name)
     else:
-        kernel.link("del", index=index)
+        ipr.link("del", index=index)
 
 
-def _create(kernel: IPRoute, name: str, config: Mapping[str, str]) -> int:
+def _create(ipr: IPRoute, name: str, config: Mapping[str, str]) -> int:
     if is_switch(config):
-        openvswitch.make(name)
+        openvswitch.create(name)
     else:
-        kernel.link("add", ifname=name, kind="bridge")
-    index = _find(kernel, name)
+        ipr.link("add", ifname=name, kind="bridge")
+    index = _find(ipr, name)
     assert index is not None
     return index
 
@@ -174,19 +174,19 @@ def _prepare_ipv6(name: str) -> None:
         Path(f"/proc/sys/net/ipv6/conf/{name}/{key}").write_text(value)
 
 
-def _ensure_addresses(kernel: IPRoute, index: int, version: int, config: Mapping[str, str]) -> None:
+def _ensure_addresses(ipr: IPRoute, index: int, version: int, config: Mapping[str, str]) -> None:
     key, family = f"ipv{version}.address", _FAMILIES[version]
     wanted = {str(ipaddress.ip_interface(config[key]))} if is_set(config, key) else set()
     present = {
         f"{entry.get_attr('IFA_ADDRESS')}/{entry['prefixlen']}"
-        for entry in kernel.get_addr(index=index, family=family)
+        for entry in ipr.get_addr(index=index, family=family)
         if entry["scope"] == _GLOBAL
     }
     for address in present - wanted:
-        kernel.addr("del", index=index, **_split(address))
+        ipr.addr("del", index=index, **_split(address))
     for address in wanted - present:
         broadcast = {"broadcast": str(ipaddress.ip_interface(address).network[-1])} if version == 4 else {}
-        kernel.addr("add", index=index, **_split(address), **broadcast)
+        ipr.addr("add", index=index, **_split(address), **broadcast)
 
 
 def _split(address: str) -> dict[str, str | int]:
@@ -194,27 +194,27 @@ def _split(address: str) -> dict[str, str | int]:
     return {"address": host, "prefixlen": int(length)}
 
 
-def _ensure_routes(kernel: IPRoute, index: int, version: int, config: Mapping[str, str]) -> None:
+def _ensure_routes(ipr: IPRoute, index: int, version: int, config: Mapping[str, str]) -> None:
     wanted = set(_routes(config, version)) if is_set(config, f"ipv{version}.address") else set()
     present = {
         f"{route.get_attr('RTA_DST')}/{route['dst_len']}"
-        for route in kernel.get_routes(family=_FAMILIES[version], oif=index, proto=_STATIC)
+        for route in ipr.get_routes(family=_FAMILIES[version], oif=index, proto=_STATIC)
     }
     for route in present - wanted:
-        kernel.route("del", dst=route, oif=index, proto=_STATIC, family=_FAMILIES[version])
+        ipr.route("del", dst=route, oif=index, proto=_STATIC, family=_FAMILIES[version])
     for route in wanted - present:
-        kernel.route("add", dst=route, oif=index, proto=_STATIC, family=_FAMILIES[version])
+        ipr.route("add", dst=route, oif=index, proto=_STATIC, family=_FAMILIES[version])
 
 
 def _routes(config: Mapping[str, str], version: int) -> Iterator[str]:
-    for part in _parts(config.get(f"ipv{version}.routes", "")):
+    for part in _split_list(config.get(f"ipv{version}.routes", "")):
         try:
             yield str(ipaddress.ip_network(part, strict=False))
         except ValueError:
             raise DriverError(f"ipv{version}.routes: {part} is not a subnet in CIDR notation") from None
 
 
-def _forward(version: int) -> None:
+def _enable_forwarding(version: int) -> None:
     """Enable IP forwarding on the host.
 
     Forwarding disables router advertisements unless `accept_ra` is 2, so it is raised from 1 to let interfaces keep
@@ -229,35 +229,35 @@ def _forward(version: int) -> None:
     (_FORWARDING / "ipv6/conf/all/forwarding").write_text("1")
 
 
-def _ensure_tunnels(kernel: IPRoute, name: str, index: int, config: Mapping[str, str], mtu: int) -> None:
+def _ensure_tunnels(ipr: IPRoute, name: str, index: int, config: Mapping[str, str], mtu: int) -> None:
     """Create, delete and recreate a bridge's tunnels to match its configuration. Endpoints cannot change in place."""
-    found = ((f"{name}-{tunnel}", _tunnel(kernel, config, tunnel)) for tunnel in tunnels(config))
+    found = ((f"{name}-{tunnel}", _tunnel(ipr, config, tunnel)) for tunnel in tunnels(config))
     wanted = {link_name: options for link_name, options in found if options is not None}
     if is_fan(config):
         wanted[f"{name}-fan"] = {"kind": "vxlan", "vxlan_port": _PORT, "vxlan_collect_metadata": 1}
     kept: dict[str, int] = {}
-    for link in _own_tunnels(kernel, name, index):
+    for link in _own_tunnels(ipr, name, index):
         link_name = link.get_attr("IFLA_IFNAME")
-        if link_name in wanted and link.get_attr("IFLA_IFALIAS") == _mark(name, wanted[link_name]):
+        if link_name in wanted and link.get_attr("IFLA_IFALIAS") == _tunnel_alias(name, wanted[link_name]):
             kept[link_name] = link["index"]
         else:
-            ports.leave(kernel, name, link_name)
-            kernel.link("del", index=link["index"])
+            ports.leave(ipr, name, link_name)
+            ipr.link("del", index=link["index"])
     for link_name, options in wanted.items():
-        with _unlike_others(link_name):
+        with _explain_tunnel_conflict(link_name):
             if link_name not in kept:
-                kernel.link("add", ifname=link_name, **options)
-            tunnel = kept.get(link_name) or _find_or_fail(kernel, link_name)
-            kernel.link("set", index=tunnel, mtu=mtu, ifalias=_mark(name, options))
+                ipr.link("add", ifname=link_name, **options)
+            tunnel = kept.get(link_name) or _find_or_fail(ipr, link_name)
+            ipr.link("set", index=tunnel, mtu=mtu, ifalias=_tunnel_alias(name, options))
             if "vxlan_collect_metadata" in options:
-                steering.steer(kernel, tunnel, config)
+                fan_bpf.attach_program(ipr, tunnel, config)
             # Frames for 01:80:c2:00:00:0e are delivered to the host on the port itself.
-            ports.heed_no_router(link_name)
-            ports.join(kernel, name, link_name)
+            ports.disable_ra_and_redirects(link_name)
+            ports.join(ipr, name, link_name)
 
 
 @contextmanager
-def _unlike_others(link_name: str) -> Iterator[None]:
+def _explain_tunnel_conflict(link_name: str) -> Iterator[None]:
     """Turn EEXIST and EADDRINUSE from setting up a tunnel into a `DriverError` that explains the conflict."""
     try:
         yield
@@ -268,14 +268,14 @@ def _unlike_others(link_name: str) -> Iterator[None]:
         raise DriverError(f"{taken}. A fan cannot share port {_PORT} with a tunnel: set tunnel.NAME.port") from None
 
 
-def _mark(name: str, options: Mapping[str, Any]) -> str:
+def _tunnel_alias(name: str, options: Mapping[str, Any]) -> str:
     """Return the interface alias that records a tunnel's network and creation options."""
     return f"{name}: {dict(options)}"
 
 
-def _own_tunnels(kernel: IPRoute, name: str, index: int | None) -> list[Any]:
+def _own_tunnels(ipr: IPRoute, name: str, index: int | None) -> list[Any]:
     """Return the tunnels that carry the network's alias or are attached to its bridge."""
-    links = [link for link in kernel.get_links() if _is_tunnel(link)]
+    links = [link for link in ipr.get_links() if _is_tunnel(link)]
     return [
         link
         for link in links
@@ -289,7 +289,7 @@ def _is_tunnel(link: Any) -> bool:
     return info is not None and info.get_attr("IFLA_INFO_KIND") in ("vxlan", "gretap")
 
 
-def _tunnel(kernel: IPRoute, config: Mapping[str, str], tunnel: str) -> dict[str, Any] | None:
+def _tunnel(ipr: IPRoute, config: Mapping[str, str], tunnel: str) -> dict[str, Any] | None:
     """Return the netlink options that create a tunnel, or None for a GRE tunnel that lacks an endpoint."""
 
     def value(key: str) -> str:
@@ -308,46 +308,46 @@ def _tunnel(kernel: IPRoute, config: Mapping[str, str], tunnel: str) -> dict[str
     }
     if local and remote:
         return {**link, "vxlan_local": local, "vxlan_group": remote}
-    via = value("interface") or _default_interface(kernel)
-    return {**link, "vxlan_group": value("group"), "vxlan_link": _find_or_fail(kernel, via)}
+    via = value("interface") or _default_interface(ipr)
+    return {**link, "vxlan_group": value("group"), "vxlan_link": _find_or_fail(ipr, via)}
 
 
-def _default_interface(kernel: IPRoute) -> str:
-    for route in kernel.get_default_routes(family=_FAMILIES[4]):
+def _default_interface(ipr: IPRoute) -> str:
+    for route in ipr.get_default_routes(family=_FAMILIES[4]):
         if index := route.get_attr("RTA_OIF"):
-            return str(_link(kernel, index).get_attr("IFLA_IFNAME"))
+            return str(_link(ipr, index).get_attr("IFLA_IFNAME"))
     raise DriverError("No default gateway for IPv4")
 
 
-def _find_or_fail(kernel: IPRoute, name: str) -> int:
-    index = _find(kernel, name)
+def _find_or_fail(ipr: IPRoute, name: str) -> int:
+    index = _find(ipr, name)
     if index is None:
         raise DriverError(f"interface {name} does not exist on this host")
     return index
 
 
-def _ensure_ports(kernel: IPRoute, name: str, config: Mapping[str, str]) -> None:
+def _ensure_ports(ipr: IPRoute, name: str, config: Mapping[str, str]) -> None:
     """Attach the external interfaces to a bridge, skipping those that do not exist yet."""
     for port in external_interfaces(config):
-        found = _find(kernel, port)
-        if found is None or ports.is_in(kernel, name, port):
+        found = _find(ipr, port)
+        if found is None or ports.is_port_of(ipr, name, port):
             continue
-        if any(_is_configured(entry) for entry in kernel.get_addr(index=found)):
+        if any(_is_configured(entry) for entry in ipr.get_addr(index=found)):
             raise DriverError("Only unconfigured network interfaces can be bridged")
-        ports.join(kernel, name, port)
+        ports.join(ipr, name, port)
 
 
 def release_ports(name: str, dropped: Iterable[str]) -> None:
     """Detach external interfaces from a bridge, if they are attached."""
-    with IPRoute() as kernel, _named(name):
+    with IPRoute() as ipr, _translate_errors(name):
         for port in dropped:
-            if _find(kernel, name) and ports.is_in(kernel, name, port):
-                ports.leave(kernel, name, port)
+            if _find(ipr, name) and ports.is_port_of(ipr, name, port):
+                ports.leave(ipr, name, port)
 
 
 def external_interfaces(config: Mapping[str, str]) -> list[str]:
     """Return the interface names listed in `bridge.external_interfaces`."""
-    return _parts(config.get("bridge.external_interfaces", ""))
+    return _split_list(config.get("bridge.external_interfaces", ""))
 
 
 def _is_configured(entry: Any) -> bool:
@@ -355,5 +355,5 @@ def _is_configured(entry: Any) -> bool:
     return not (address.is_link_local or address.is_loopback or address.is_multicast)
 
 
-def _parts(value: str) -> list[str]:
+def _split_list(value: str) -> list[str]:
     return [part.strip() for part in value.split(",") if part.strip()]

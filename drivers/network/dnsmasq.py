@@ -15,9 +15,9 @@ import trio
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc import process
 from lxdnode.drivers.network.addresses import ranges
 from lxdnode.drivers.network.keys import NETWORK, is_set
-from lxdnode.drivers.runtime import process
 
 _USERS = ("lxd", "nobody")
 _LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
@@ -25,13 +25,13 @@ _LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
 root-only directory, with a symlink at the usual path. Earlier versions put the file itself there.
 """
 _SESSION = "private/dnsmasq.session"
-_DIGITS = 8
+_MAX_PID_DIGITS = 8
 """Maximum digits to read: enough for any PID, and too few to overflow a system call argument."""
 _ACL_VERSION, _OWNER, _USER, _GROUP, _MASK, _OTHERS = 2, 0x1, 0x2, 0x4, 0x10, 0x20
 
 
 @dataclass(frozen=True)
-class Host:
+class StaticLease:
     """A static lease for one NIC of a container. `name` is published only if DNS is managed."""
 
     name: str
@@ -40,7 +40,7 @@ class Host:
     ipv6: str = ""
 
 
-def is_wanted(config: Mapping[str, str]) -> bool:
+def is_needed(config: Mapping[str, str]) -> bool:
     """Return whether a network needs a dnsmasq, which it does if it has an IP address."""
     return is_set(config, "ipv4.address") or is_set(config, "ipv6.address")
 
@@ -55,15 +55,15 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
         DriverError: dnsmasq is missing or failed to start, for example because the address is in use.
     """
     raw = directory / "dnsmasq.raw"
-    _make_hosts_folder(directory / "dnsmasq.hosts")
+    _create_hosts_directory(directory / "dnsmasq.hosts")
     wanted_raw = config.get("raw.dnsmasq", "") + "\n"
     command = command_line(network, directory, config)
-    close_file(raw)
+    make_root_only(raw)
     if any(word.startswith("--dhcp-leasefile=") for word in command):
-        close_file(directory / "dnsmasq.leases")
-    if _running(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
+        make_root_only(directory / "dnsmasq.leases")
+    if _running_command(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
         if not (directory / _SESSION).exists():  # Started by an earlier version.
-            _note_session(directory)
+            _record_session(directory)
         return
     await stop(directory)
     raw.write_text(wanted_raw)
@@ -74,10 +74,10 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
         if "is not installed" in str(error):
             raise DriverError("dnsmasq is required for LXD managed bridges.") from None
         raise
-    _note_session(directory)
+    _record_session(directory)
 
 
-def close_file(file: Path) -> None:
+def make_root_only(file: Path) -> None:
     """Create a network's file if necessary and make it root-only. dnsmasq opens its files before dropping privileges.
 
     Any user who can read the file could keep it locked by stalling a read on a page fault.
@@ -87,21 +87,21 @@ def close_file(file: Path) -> None:
         file.chmod(0o600)
 
 
-def _make_hosts_folder(folder: Path) -> None:
+def _create_hosts_directory(directory: Path) -> None:
     """Create the static lease directory, with an ACL that admits only root and the dnsmasq user.
 
     Anyone who can list the directory could keep it locked and block the daemon. The dnsmasq user must not own it,
     because it could plant symlinks, and dnsmasq's group may include real users.
     """
-    folder.mkdir(mode=0o755, exist_ok=True)
+    directory.mkdir(mode=0o755, exist_ok=True)
     user = next(iter(_users().values()), 0)
-    rights = ((_OWNER, 7, 0), (_USER, 5, user), (_GROUP, 0, 0), (_MASK, 5, 0), (_OTHERS, 0, 0))
-    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *one) for one in rights)
+    entries = ((_OWNER, 7, 0), (_USER, 5, user), (_GROUP, 0, 0), (_MASK, 5, 0), (_OTHERS, 0, 0))
+    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *one) for one in entries)
     try:
-        os.setxattr(folder, "system.posix_acl_access", acl)
+        os.setxattr(directory, "system.posix_acl_access", acl)
     except OSError:  # The file system has no ACL support.
         with suppress(OSError):
-            folder.chmod(0o755)
+            directory.chmod(0o755)
 
 
 def _hide_pid_file(directory: Path) -> None:
@@ -117,13 +117,13 @@ async def stop(directory: Path) -> None:
     Children, even of a dead dnsmasq, can serve a container's connection for minutes while holding the sockets that the
     next dnsmasq needs.
     """
-    session = _note_session(directory)
-    await _end(_open(directory))
-    for pid in await trio.to_thread.run_sync(_all, session) if session else ():
-        await _end(_open(directory, pid))
+    session = _record_session(directory)
+    await _kill(_open(directory))
+    for pid in await trio.to_thread.run_sync(_session_pids, session) if session else ():
+        await _kill(_open(directory, pid))
 
 
-def _note_session(directory: Path) -> int:
+def _record_session(directory: Path) -> int:
     """Record and return the session ID of a network's running or most recent dnsmasq, or 0 if there is none.
 
     The session identifies its children, and no other process can join it. Matching by name is unsafe: any process of
@@ -131,14 +131,14 @@ def _note_session(directory: Path) -> int:
     """
     session = 0
     with suppress(OSError, ValueError):
-        if _running(directory) is None:
-            return _noted(directory / _SESSION)
-        session = os.getsid(_noted(directory / _LINK))
+        if _running_command(directory) is None:
+            return _read_pid(directory / _SESSION)
+        session = os.getsid(_read_pid(directory / _LINK))
         (directory / _SESSION).write_text(str(session))
     return session
 
 
-def _all(session: int) -> list[int]:
+def _session_pids(session: int) -> list[int]:
     """Return the PIDs of all processes in a session. Blocks."""
     found = []
     for pid in process.pids():
@@ -148,21 +148,21 @@ def _all(session: int) -> list[int]:
     return found
 
 
-async def _end(found: process.Process | None) -> None:
+async def _kill(found: process.Process | None) -> None:
     if found is not None:
         found.signal(signal.SIGKILL)
         await found.wait()
 
 
-async def wait_end(directory: Path) -> None:
+async def wait_for_exit(directory: Path) -> None:
     """Wait until a network's dnsmasq exits. Returns immediately if it is not running."""
     if (found := _open(directory)) is not None:
         await found.wait()
 
 
-def runs(directory: Path) -> bool:
+def is_running(directory: Path) -> bool:
     """Return whether a network's dnsmasq is running."""
-    return _running(directory) is not None
+    return _running_command(directory) is not None
 
 
 def command_line(network: str, directory: Path, config: Mapping[str, str]) -> list[str]:
@@ -187,7 +187,7 @@ def _ipv4(directory: Path, config: Mapping[str, str]) -> Iterator[str]:
     yield f"--listen-address={interface.ip}"
     if is_false(config.get("ipv4.dhcp")):
         return
-    yield from _leasing(directory)
+    yield from _dhcp_options(directory)
     if gateway := config.get("ipv4.dhcp.gateway"):
         yield f"--dhcp-option=3,{gateway}"
     expiry = NETWORK.value(config, "ipv4.dhcp.expiry")
@@ -205,7 +205,7 @@ def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[
         yield from ("--dhcp-range", f"::,constructor:{network},ra-only")
         return
     if not is_set(config, "ipv4.address") or is_false(config.get("ipv4.dhcp")):
-        yield from _leasing(directory)
+        yield from _dhcp_options(directory)
     if not is_true(config.get("ipv6.dhcp.stateful")):
         yield from ("--dhcp-range", f"::,constructor:{network},ra-stateless,ra-names")
         return
@@ -214,7 +214,7 @@ def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[
         yield from ("--dhcp-range", f"{first},{last},{interface.network.prefixlen},{expiry}")
 
 
-def _leasing(directory: Path) -> tuple[str, ...]:
+def _dhcp_options(directory: Path) -> tuple[str, ...]:
     """Return the dnsmasq options that DHCPv4 and DHCPv6 share."""
     return (
         "--dhcp-no-override",
@@ -240,7 +240,7 @@ def _users() -> dict[str, int]:
     return found
 
 
-def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[Host]) -> None:
+def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[StaticLease]) -> None:
     """Replace a network's static leases with `hosts`, and make a running dnsmasq reload them."""
     folder = directory / "dnsmasq.hosts"
     wanted = host_files(config, hosts)
@@ -257,22 +257,22 @@ def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[Host
         found.signal(signal.SIGHUP)
 
 
-def host_files(config: Mapping[str, str], hosts: Iterable[Host]) -> dict[str, str]:
+def host_files(config: Mapping[str, str], hosts: Iterable[StaticLease]) -> dict[str, str]:
     """Return the static leases by file name: one file per container, one line per NIC.
 
     No two `hosts` may share an address. A NIC with neither an address nor a DNS name needs no line."""
     named = NETWORK.value(config, "dns.mode") == "managed"
     files: dict[str, str] = {}
     for host in hosts:
-        words = [host.ipv4] if host.ipv4 else []
-        words += [f"[{host.ipv6}]"] if host.ipv6 else []
-        words += [host.name] if named else []
-        if words:
-            files[host.name] = files.get(host.name, "") + ",".join([host.hwaddr, *words]) + "\n"
+        fields = [host.ipv4] if host.ipv4 else []
+        fields += [f"[{host.ipv6}]"] if host.ipv6 else []
+        fields += [host.name] if named else []
+        if fields:
+            files[host.name] = files.get(host.name, "") + ",".join([host.hwaddr, *fields]) + "\n"
     return files
 
 
-def _noted(pid_file: Path) -> int:
+def _read_pid(pid_file: Path) -> int:
     """Read the number in a PID file.
 
     The read is bounded and non-blocking, because the dnsmasq user could enlarge the file or hold a lease on it.
@@ -283,12 +283,12 @@ def _noted(pid_file: Path) -> int:
     """
     file = os.open(pid_file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
-        return int(os.read(file, _DIGITS))
+        return int(os.read(file, _MAX_PID_DIGITS))
     finally:
         os.close(file)
 
 
-def _running(directory: Path, pid: int = 0) -> list[str] | None:
+def _running_command(directory: Path, pid: int = 0) -> list[str] | None:
     """Return the command line of a network's dnsmasq, or None if it is not running.
 
     PID reuse is detected by checking the process's user and its `--pid-file` option.
@@ -297,7 +297,7 @@ def _running(directory: Path, pid: int = 0) -> list[str] | None:
         pid: Process to check instead of the one in the PID file.
     """
     try:
-        found = process.words(pid or _noted(directory / _LINK), "cmdline", [0, *_users().values()])
+        found = process.read_strings(pid or _read_pid(directory / _LINK), "cmdline", [0, *_users().values()])
     except (OSError, ValueError):
         return None
     command = [os.fsdecode(word) for word in found[:-1]]
@@ -307,8 +307,8 @@ def _running(directory: Path, pid: int = 0) -> list[str] | None:
 def _open(directory: Path, pid: int = 0) -> process.Process | None:
     """Return a network's running dnsmasq process, or None. `pid` overrides the PID file."""
     try:
-        found = process.Process.open(pid or _noted(directory / _LINK))
+        found = process.Process.open(pid or _read_pid(directory / _LINK))
     except (OSError, ValueError):
         return None
     # Check after opening the pidfd, so that PID reuse cannot go unnoticed.
-    return found if found and _running(directory, pid) and found.alive else None
+    return found if found and _running_command(directory, pid) and found.alive else None

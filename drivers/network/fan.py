@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from lxdnode.drivers.config import parse_integer
 
-_HEADERS = 50
+_VXLAN_OVERHEAD = 50
 """VXLAN encapsulation overhead in bytes."""
 
 
@@ -40,7 +40,7 @@ class Fan:
         number = int(host) & int(self.underlay.hostmask)
         return IPv4Interface((int(self.overlay.network_address) | number << self.shift | 1, self.overlay.prefixlen))
 
-    def number(self, address: IPv4Address) -> int:
+    def host_number(self, address: IPv4Address) -> int:
         """Return the underlay host number of the host that serves an overlay address."""
         return (int(address) & int(self.overlay.hostmask)) >> self.shift
 
@@ -50,20 +50,20 @@ def is_fan(config: Mapping[str, str]) -> bool:
     return config.get("bridge.mode") == "fan"
 
 
-def of(config: Mapping[str, str]) -> Fan:
+def from_config(config: Mapping[str, str]) -> Fan:
     """Build a `Fan` from a network configuration with a resolved underlay, or raise `ValueError`."""
     overlay = config.get("fan.overlay_subnet") or "240.0.0.0/8"
     return Fan(IPv4Network(overlay), IPv4Network(config.get("fan.underlay_subnet", "")))
 
 
-def flatten(config: Mapping[str, str], host: IPv4Address, mtu: int) -> dict[str, str]:
+def to_standard_config(config: Mapping[str, str], host: IPv4Address, mtu: int) -> dict[str, str]:
     """Translate a fan's configuration into the equivalent standard bridge configuration for one host.
 
     Args:
         host: The host's underlay address.
         mtu: MTU of the host's underlay interface.
     """
-    bridge = of(config).bridge(host)
+    bridge = from_config(config).bridge(host)
     own = ipaddress.ip_network((bridge.ip, 24), strict=False)
     wanted = parse_integer(config.get("bridge.mtu", ""))
     return {
@@ -71,5 +71,5 @@ def flatten(config: Mapping[str, str], host: IPv4Address, mtu: int) -> dict[str,
         "ipv4.address": str(bridge),
         "ipv4.dhcp.ranges": f"{own[2]}-{own[-2]}",
         "ipv4.nat": "true",
-        "bridge.mtu": str(min(wanted or mtu, mtu - _HEADERS)),
+        "bridge.mtu": str(min(wanted or mtu, mtu - _VXLAN_OVERHEAD)),
     }

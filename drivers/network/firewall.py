@@ -1,7 +1,7 @@
 """Firewall and NAT rules of managed networks, in one atomically replaced nftables table per network.
 
-The rules have the same effect as LXD's, except for the source port range `_LENT`. LXD's commented iptables rules are
-avoided, because they must be found and deleted one at a time.
+The rules have the same effect as LXD's, except for the source port range `_MASQUERADE_PORTS`. LXD's commented iptables
+rules are avoided, because they must be found and deleted one at a time.
 """
 
 import ipaddress
@@ -17,11 +17,11 @@ FAMILY = {4: "ip", 6: "ip6"}
 """nftables family name for each IP version."""
 _DHCP = {4: "67", 6: "547"}
 _PORTS = {"input": ("iifname", "dport"), "output": ("oifname", "sport")}
-_LENT = "32768-65535"
+_MASQUERADE_PORTS = "32768-65535"
 """Source ports for masquerading. By default the kernel keeps a container's source port, even if a host service or proxy
 uses it, and then treats later traffic to that port as replies.
 """
-Listing = list[dict[str, Any]]
+Ruleset = list[dict[str, Any]]
 """A parsed nftables JSON ruleset: tables, chains and rules, each as {kind: fields}."""
 
 
@@ -30,29 +30,29 @@ def table(network: str) -> str:
     return f"lxd-node-{network}"
 
 
-async def read() -> Listing:
+async def read() -> Ruleset:
     """Return the host's nftables tables, chains and rules, without set elements."""
-    found: Listing = json.loads(await run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]
+    found: Ruleset = json.loads(await run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]
     return found
 
 
 async def apply(network: str, config: Mapping[str, str]) -> None:
     """Atomically replace a network's nftables table. A network that needs no rules gets no table."""
-    await run("nft", "-f", "-", stdin=(_absent(network) + ruleset(network, config)).encode())
+    await run("nft", "-f", "-", stdin=(_delete_script(network) + ruleset(network, config)).encode())
 
 
 async def remove(network: str) -> None:
     """Delete a network's nftables table if it exists."""
-    await run("nft", "-f", "-", stdin=_absent(network).encode())
+    await run("nft", "-f", "-", stdin=_delete_script(network).encode())
 
 
-def is_whole(listing: Iterable[Mapping[str, Any]], network: str, config: Mapping[str, str]) -> bool:
+def is_complete(listing: Iterable[Mapping[str, Any]], network: str, config: Mapping[str, str]) -> bool:
     """Return whether a ruleset listing has the expected number of rules for a network."""
     present = [item for item in listing if item.get("rule", {}).get("table") == table(network)]
     return len(present) == sum(map(len, _chains(network, config).values()))
 
 
-def _absent(network: str) -> str:
+def _delete_script(network: str) -> str:
     # Declare the table first, because deleting a missing table is an error.
     return f"table inet {table(network)}\ndelete table inet {table(network)}\n"
 
@@ -66,8 +66,9 @@ def ruleset(network: str, config: Mapping[str, str]) -> str:
 def _chains(network: str, config: Mapping[str, str]) -> dict[str, list[str]]:
     """Return a network's rules, keyed by chain name and hook."""
     return {
-        **{f"{hook} hook {hook} priority filter": _accepting(network, config, hook) for hook in _PORTS},
-        "forward hook forward priority filter": _accepting(network, config, "forward") + _refusing(network, config),
+        **{f"{hook} hook {hook} priority filter": _accept_rules(network, config, hook) for hook in _PORTS},
+        "forward hook forward priority filter": _accept_rules(network, config, "forward")
+        + _reject_rules(network, config),
         # The first matching NAT rule wins. "before" and "after" are relative to the host's own rules at priority
         # srcnat.
         "before hook postrouting priority srcnat - 1": list(_masquerade(network, config, after=False)),
@@ -89,7 +90,7 @@ def _versions(config: Mapping[str, str]) -> Iterator[int]:
     return (version for version in (4, 6) if is_set(config, f"ipv{version}.address"))
 
 
-def needs(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[int, str]]:
+def required_matches(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[int, str]]:
     """Yield (IP version, nftables match) for the traffic that a hook must accept: DHCP, DNS and routed traffic."""
     for version in _versions(config):
         if is_false(config.get(f"ipv{version}.firewall")):
@@ -106,11 +107,11 @@ def needs(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[
                 yield version, f'{side} "{network}" {service}'
 
 
-def _accepting(network: str, config: Mapping[str, str], hook: str) -> list[str]:
-    return [f"meta nfproto ipv{version} {match} accept" for version, match in needs(network, config, hook)]
+def _accept_rules(network: str, config: Mapping[str, str], hook: str) -> list[str]:
+    return [f"meta nfproto ipv{version} {match} accept" for version, match in required_matches(network, config, hook)]
 
 
-def _refusing(network: str, config: Mapping[str, str]) -> list[str]:
+def _reject_rules(network: str, config: Mapping[str, str]) -> list[str]:
     """Return the rules that reject forwarded traffic if routing is disabled for a network."""
     return [
         f'meta nfproto ipv{version} {side} "{network}" reject'
@@ -126,7 +127,7 @@ def _masquerade(network: str, config: Mapping[str, str], *, after: bool) -> Iter
         if is_true(config.get(f"ipv{version}.nat")) and is_after == after:
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network
             leaving = f'oifname != "{network}" {FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}'
-            yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_LENT}"
+            yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_MASQUERADE_PORTS}"
             # Behind an IPv6 authentication header, the rule above sees no ports but the kernel's NAT does.
             yield f"{leaving} ct protocol {{ tcp, udp }} drop"
             yield f"{leaving} masquerade"

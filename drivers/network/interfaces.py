@@ -13,7 +13,7 @@ from pyroute2 import IPRoute
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network.addresses import Subnet
-from lxdnode.drivers.network.notices import forgive_overflow
+from lxdnode.drivers.network.netlink_monitor import ignore_overflow
 
 _LOOPBACK, _UP, _BROADCAST, _POINTTOPOINT = 0x8, 0x1, 0x2, 0x10
 _TYPES = {"bridge": "bridge", "openvswitch": "bridge", "vlan": "vlan", "bond": "bond"}
@@ -52,11 +52,11 @@ class Interface:
 
 def all_interfaces() -> list[Interface]:
     """Return all interfaces of this network namespace, sorted by name and without addresses."""
-    with IPRoute() as kernel:
-        return sorted((_describe(link) for link in kernel.get_links()), key=lambda found: found.name)
+    with IPRoute() as ipr:
+        return sorted((_describe(link) for link in ipr.get_links()), key=lambda found: found.name)
 
 
-class Listing:
+class InterfaceCache:
     """Cached list of the host's interfaces, refreshed after netlink link notifications.
 
     The kernel notifies before a change completes, so the list is never stale. Its traffic counters can be.
@@ -69,11 +69,11 @@ class Listing:
 
     async def read(self) -> list[Interface]:
         """Return all interfaces, rereading them only if a link has changed."""
-        if self._has_news() or self._found is None:
+        if self._drain_events() or self._found is None:
             self._found = await trio.to_thread.run_sync(all_interfaces)
         return self._found
 
-    def _has_news(self) -> bool:
+    def _drain_events(self) -> bool:
         found = False
         while True:
             try:
@@ -81,35 +81,35 @@ class Listing:
             except BlockingIOError:
                 return found
             except OSError as error:
-                forgive_overflow(error)
+                ignore_overflow(error)
             found = True
 
 
 def names() -> set[str]:
     """Return the names of all interfaces in this network namespace."""
-    with IPRoute() as kernel:
-        return {link.get_attr("IFLA_IFNAME") for link in kernel.get_links()}
+    with IPRoute() as ipr:
+        return {link.get_attr("IFLA_IFNAME") for link in ipr.get_links()}
 
 
-def show(name: str) -> Interface:
+def get_interface(name: str) -> Interface:
     """Return an interface with its addresses.
 
     Raises:
         DriverError: The interface does not exist.
     """
-    with IPRoute() as kernel:
-        found = kernel.link_lookup(ifname=name)
+    with IPRoute() as ipr:
+        found = ipr.link_lookup(ifname=name)
         if not found:
             raise DriverError(f"Interface '{name}' not found")
-        (link,) = kernel.get_links(found[0])
-        addresses = tuple(_address(entry) for entry in kernel.get_addr(index=found[0]))
+        (link,) = ipr.get_links(found[0])
+        addresses = tuple(_address(entry) for entry in ipr.get_addr(index=found[0]))
         return _describe(link, addresses)
 
 
 def routed_subnets() -> list[Subnet]:
     """Return the destination subnets of all the host's routes except default routes."""
-    with IPRoute() as kernel:
-        routes = [(route.get_attr("RTA_DST"), route["dst_len"]) for route in kernel.get_routes()]
+    with IPRoute() as ipr:
+        routes = [(route.get_attr("RTA_DST"), route["dst_len"]) for route in ipr.get_routes()]
     return [ip_network(f"{target}/{length}", strict=False) for target, length in routes if target and length]
 
 

@@ -13,7 +13,7 @@ from lxdnode.drivers.config import (
     interface_name,
     network_address,
     one_of,
-    or_words,
+    or_keywords,
     parse_integer,
     port,
 )
@@ -38,16 +38,19 @@ NETWORK = Table(
     "Invalid network configuration key: {key}",
     [
         Key("bridge.driver", one_of("native", "openvswitch"), default="native", doc="Bridge driver."),
-        Key("bridge.external_interfaces", _interfaces, member=True, doc="Comma-separated host interfaces to attach to the bridge."),
-        Key("bridge.hwaddr", extension="network_hwaddr", doc="MAC address of the bridge; chosen by the kernel if unset."),
+        Key("bridge.external_interfaces", _interfaces, member=True, doc=("Comma-separated host interfaces to attach "
+        "to the bridge.")),
+        Key("bridge.hwaddr", extension="network_hwaddr", doc=("MAC address of the bridge; chosen by the "
+        "kernel if unset.")),
         Key("bridge.mode", one_of("standard", "fan"), default="standard", doc="Bridge operation mode."),
         Key("bridge.mtu", integer, doc="MTU of the bridge; 1500 by default, or 1400 with a tunnel."),
         Key("dns.domain", default="lxd", doc="Domain for DHCP clients and DNS resolution."),
         Key("dns.mode", one_of("dynamic", "managed", "none"), default="managed", doc="DNS registration mode."),
         Key("fan.overlay_subnet", network_address(4), default="240.0.0.0/8", doc="Overlay subnet of the fan."),
         Key("fan.type", one_of("vxlan", "ipip"), default="vxlan", doc="Tunnel type of the fan."),
-        Key("fan.underlay_subnet", or_words(network_address(4), "auto"), doc="Underlay subnet of the fan."),
-        Key("ipv4.address", or_words(host_address(4), "none", "auto"), doc="IPv4 address of the bridge in CIDR notation."),
+        Key("fan.underlay_subnet", or_keywords(network_address(4), "auto"), doc="Underlay subnet of the fan."),
+        Key("ipv4.address", or_keywords(host_address(4), "none", "auto"), doc=("IPv4 address of the bridge in "
+        "CIDR notation.")),
         Key("ipv4.dhcp", boolean, default="true", doc="Whether to allocate addresses with DHCP."),
         Key("ipv4.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="DHCP lease time."),
         Key("ipv4.dhcp.gateway", address, extension="network_dhcp_gateway", doc="Gateway address announced by DHCP."),
@@ -57,19 +60,23 @@ NETWORK = Table(
         Key("ipv4.nat", boolean, default="false", doc="Whether to masquerade outbound traffic."),
         Key("ipv4.nat.order", one_of("before", "after"), default="before", extension="network_nat_order",
             doc="Whether the NAT rules come before or after the host's own."),
-        Key("ipv4.routes", extension="network_routes", doc="Comma-separated additional CIDR subnets to route to the bridge."),
+        Key("ipv4.routes", extension="network_routes", doc=("Comma-separated additional CIDR subnets to route "
+        "to the bridge.")),
         Key("ipv4.routing", boolean, default="true", doc="Whether to route traffic in and out of the bridge."),
-        Key("ipv6.address", or_words(host_address(6), "none", "auto"), doc="IPv6 address of the bridge in CIDR notation."),
+        Key("ipv6.address", or_keywords(host_address(6), "none", "auto"), doc=("IPv6 address of the bridge in "
+        "CIDR notation.")),
         Key("ipv6.dhcp", boolean, default="true", doc="Whether to offer DHCPv6 in addition to router advertisements."),
         Key("ipv6.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="DHCP lease time."),
         Key("ipv6.dhcp.ranges", doc="Comma-separated DHCP ranges (FIRST-LAST), used with ipv6.dhcp.stateful."),
-        Key("ipv6.dhcp.stateful", boolean, default="false", doc="Whether to allocate addresses with DHCPv6 instead of SLAAC."),
+        Key("ipv6.dhcp.stateful", boolean, default="false", doc=("Whether to allocate addresses with DHCPv6 "
+        "instead of SLAAC.")),
         Key("ipv6.firewall", boolean, default="true", extension="network_firewall_filtering",
             doc="Whether to generate firewall filter rules."),
         Key("ipv6.nat", boolean, default="false", doc="Whether to masquerade outbound traffic."),
         Key("ipv6.nat.order", one_of("before", "after"), default="before", extension="network_nat_order",
             doc="Whether the NAT rules come before or after the host's own."),
-        Key("ipv6.routes", extension="network_routes", doc="Comma-separated additional CIDR subnets to route to the bridge."),
+        Key("ipv6.routes", extension="network_routes", doc=("Comma-separated additional CIDR subnets to route "
+        "to the bridge.")),
         Key("ipv6.routing", boolean, default="true", doc="Whether to route traffic in and out of the bridge."),
         Key("raw.dnsmasq", doc="Additional dnsmasq configuration."),
         Key("tunnel.*.protocol", one_of("vxlan", "gre"), doc="Tunneling protocol."),
@@ -135,7 +142,7 @@ def _check_fan(name: str, config: Mapping[str, str]) -> None:
             raise InvalidKey("FAN configuration may only be set when in 'fan' mode")
     if fan and config.get("fan.underlay_subnet", "auto") not in ("", "auto"):
         try:
-            fans.of(config)
+            fans.from_config(config)
         except ValueError as error:
             raise InvalidKey(str(error)) from None
 
@@ -146,6 +153,6 @@ def _check_mtu(mtu: int, config: Mapping[str, str]) -> None:
     if is_set(config, "ipv4.address") and mtu < 68:
         raise InvalidKey("The minimum MTU for an IPv4 network is 68")
     if fans.is_fan(config):
-        most, words = _FAN_MTU[config.get("fan.type") or "vxlan"]
-        if mtu > most:
-            raise InvalidKey(f"Maximum MTU for {words} FAN bridge is {most}")
+        maximum, tunnel_type = _FAN_MTU[config.get("fan.type") or "vxlan"]
+        if mtu > maximum:
+            raise InvalidKey(f"Maximum MTU for {tunnel_type} FAN bridge is {maximum}")

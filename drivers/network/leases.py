@@ -31,7 +31,7 @@ def read(directory: Path) -> list[Lease]:
     return [lease for line in text.splitlines() if (lease := _parse(line)) is not None]
 
 
-def holds(directory: Path, hwaddrs: set[str]) -> bool:
+def has_lease(directory: Path, hwaddrs: set[str]) -> bool:
     """Return whether any of the given MAC addresses has a lease."""
     path = directory / "dnsmasq.leases"
     return path.exists() and any(lease.hwaddr in hwaddrs for lease in read(directory))

@@ -9,11 +9,11 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.network import bridge, dnsmasq, fan, firewall, leases, legacy, openings, underlay
+from lxdnode.drivers.lxc.netlink import Interface
+from lxdnode.drivers.network import bridge, dnsmasq, fan, firewall, firewall_compat, iptables_legacy, leases, underlay
 from lxdnode.drivers.network.allocation import DhcpServer
-from lxdnode.drivers.network.dnsmasq import Host
-from lxdnode.drivers.network.firewall import Listing
-from lxdnode.drivers.runtime.netlink import Interface
+from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.drivers.network.firewall import Ruleset
 
 NETWORKS = "networks"
 """Subdirectory of the state directory that contains one directory per network."""
@@ -28,7 +28,7 @@ class Network:
     config: Mapping[str, str]
 
     @cached_property
-    def _plain(self) -> Mapping[str, str]:
+    def _effective_config(self) -> Mapping[str, str]:
         """The network's configuration, with a fan translated to a standard bridge for this host.
 
         For a fan, the first access blocks and may raise `DriverError`.
@@ -38,7 +38,7 @@ class Network:
         if self.config.get("fan.type") == "ipip":
             raise DriverError("fan.type=ipip requires a kernel patch that only Ubuntu has. Use fan.type=vxlan")
         try:
-            return fan.flatten(self.config, *underlay.place(fan.of(self.config).underlay))
+            return fan.to_standard_config(self.config, *underlay.address_and_mtu(fan.from_config(self.config).underlay))
         except ValueError as error:
             raise DriverError(f"Network '{self.name}': {error}") from None
 
@@ -47,21 +47,21 @@ class Network:
         """The directory that holds the network's lease file and static leases."""
         return self.state / NETWORKS / self.name
 
-    async def start(self, hosts: Iterable[Host] = ()) -> None:
+    async def start(self, hosts: Iterable[StaticLease] = ()) -> None:
         """Start the network, or update it to match its configuration without interruption. Idempotent.
 
         Raises:
             DriverError: A step failed. Earlier steps are not rolled back, so the caller must stop the network.
         """
-        await trio.to_thread.run_sync(lambda: self._plain)
-        await self._check_own()
+        await trio.to_thread.run_sync(lambda: self._effective_config)
+        await self._check_name_is_free()
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         await trio.to_thread.run_sync(self._release_ports)
-        if await trio.to_thread.run_sync(bridge.ensure, self.name, self._plain):
+        if await trio.to_thread.run_sync(bridge.ensure, self.name, self._effective_config):
             await dnsmasq.stop(self.directory)  # It is still bound to the old bridge.
-        await firewall.apply(self.name, self._plain)
-        if dnsmasq.is_wanted(self._plain):
-            await dnsmasq.ensure(self.name, self.directory, self._plain)
+        await firewall.apply(self.name, self._effective_config)
+        if dnsmasq.is_needed(self._effective_config):
+            await dnsmasq.ensure(self.name, self.directory, self._effective_config)
             self.write_hosts(hosts)
         else:
             await dnsmasq.stop(self.directory)
@@ -72,68 +72,72 @@ class Network:
         Raises:
             DriverError: A firewall cannot be changed. The message says what to run.
         """
-        await openings.make(self.name, self._plain)
+        await firewall_compat.sync_rules(self.name, self._effective_config)
 
     @property
-    def opening(self) -> str:
+    def iptables_legacy_advice(self) -> str:
         """The commands that would stop iptables-legacy from blocking the network, or "" if it is not blocked."""
-        return legacy.advice(self.name, self._plain)
+        return iptables_legacy.suggested_commands(self.name, self._effective_config)
 
-    def damage(self, interfaces: Mapping[str, Interface], rules: Listing | None) -> str:
+    def describe_drift(self, interfaces: Mapping[str, Interface], rules: Ruleset | None) -> str:
         """Describe how the network was broken externally since it was started, or return "" if it is intact.
 
         Args:
             rules: The current nftables ruleset, or None to skip the firewall checks.
         """
-        if found := bridge.damage(self.name, self._plain, interfaces):
+        if found := bridge.describe_drift(self.name, self._effective_config, interfaces):
             return found
-        if not self.is_served:
+        if not self.is_dnsmasq_healthy:
             return "its dnsmasq has exited"
         if rules is None:
             return ""
-        if not firewall.is_whole(rules, self.name, self._plain):
+        if not firewall.is_complete(rules, self.name, self._effective_config):
             return "its firewall rules were removed"
-        return "" if openings.are_made(rules, self.name, self._plain) else "another firewall on this host blocks it"
+        return (
+            ""
+            if firewall_compat.has_rules(rules, self.name, self._effective_config)
+            else "another firewall on this host blocks it"
+        )
 
     def _release_ports(self) -> None:
         """Detach the external interfaces that were removed from the configuration.
 
         The previous list is kept in a file, because an earlier daemon process may have attached them.
         """
-        note, wanted = self.directory / "ports", bridge.external_interfaces(self._plain)
-        before = note.read_text().split() if note.exists() else []
+        state_file, wanted = self.directory / "ports", bridge.external_interfaces(self._effective_config)
+        before = state_file.read_text().split() if state_file.exists() else []
         if dropped := set(before) - set(wanted):
             bridge.release_ports(self.name, dropped)
         if before or wanted:
-            dnsmasq.close_file(note)
+            dnsmasq.make_root_only(state_file)
         if before != wanted:
-            note.write_text(" ".join(wanted))
+            state_file.write_text(" ".join(wanted))
 
     @property
-    def is_served(self) -> bool:
+    def is_dnsmasq_healthy(self) -> bool:
         """Whether the network's dnsmasq is running or is not needed."""
-        return not dnsmasq.is_wanted(self._plain) or dnsmasq.runs(self.directory)
+        return not dnsmasq.is_needed(self._effective_config) or dnsmasq.is_running(self.directory)
 
-    async def wait_unserved(self) -> None:
+    async def wait_for_dnsmasq_exit(self) -> None:
         """Wait until the network's dnsmasq is not running, for any reason. Waits forever if the network needs none."""
-        if not dnsmasq.is_wanted(self._plain):
+        if not dnsmasq.is_needed(self._effective_config):
             await trio.sleep_forever()
-        await dnsmasq.wait_end(self.directory)
+        await dnsmasq.wait_for_exit(self.directory)
 
     @property
     def has_external(self) -> bool:
         """Whether the network has external interfaces configured."""
-        return bool(bridge.external_interfaces(self._plain))
+        return bool(bridge.external_interfaces(self._effective_config))
 
-    async def admit(self) -> None:
+    async def attach_external_interfaces(self) -> None:
         """Attach the external interfaces that have appeared since the network was started."""
-        await trio.to_thread.run_sync(bridge.ensure_ports, self.name, self._plain)
+        await trio.to_thread.run_sync(bridge.ensure_ports, self.name, self._effective_config)
 
     async def stop(self) -> None:
         """Stop the network if it is running, and keep its files."""
         await dnsmasq.stop(self.directory)
         await firewall.remove(self.name)
-        await openings.make(self.name, {})
+        await firewall_compat.sync_rules(self.name, {})
         await trio.to_thread.run_sync(bridge.remove, self.name)
 
     async def delete(self) -> None:
@@ -142,28 +146,28 @@ class Network:
             await self.stop()
             await trio.to_thread.run_sync(shutil.rmtree, self.directory)
 
-    async def _check_own(self) -> None:
+    async def _check_name_is_free(self) -> None:
         """Refuse to take over an unrelated interface with the network's name. Only managed bridges have a directory."""
         if not self.directory.exists() and await trio.to_thread.run_sync(bridge.exists, self.name):
             raise DriverError(f"interface '{self.name}' already exists on this host and is not a managed network")
 
-    def write_hosts(self, hosts: Iterable[Host]) -> None:
+    def write_hosts(self, hosts: Iterable[StaticLease]) -> None:
         """Replace the network's static leases with `hosts`, if it has a dnsmasq."""
-        if dnsmasq.is_wanted(self._plain):
-            dnsmasq.write_hosts(self.directory, self._plain, hosts)
+        if dnsmasq.is_needed(self._effective_config):
+            dnsmasq.write_hosts(self.directory, self._effective_config, hosts)
 
     def dhcp_server(self) -> DhcpServer:
         """Return the configuration and current leases of the network's DHCP server. Blocks."""
         has_leases = (self.directory / "dnsmasq.leases").exists()
-        return DhcpServer(self.name, self._plain, leases.read(self.directory) if has_leases else [])
+        return DhcpServer(self.name, self._effective_config, leases.read(self.directory) if has_leases else [])
 
-    async def forget(self, hwaddrs: set[str]) -> None:
+    async def release_leases(self, hwaddrs: set[str]) -> None:
         """Release the dynamic leases of the given MAC addresses, freeing their addresses and DNS names immediately.
 
         dnsmasq keeps leases in memory, so it is restarted if any lease matches.
         """
-        if not dnsmasq.is_wanted(self._plain) or not leases.holds(self.directory, hwaddrs):
+        if not dnsmasq.is_needed(self._effective_config) or not leases.has_lease(self.directory, hwaddrs):
             return
         await dnsmasq.stop(self.directory)
         leases.drop(self.directory, hwaddrs)
-        await dnsmasq.ensure(self.name, self.directory, self._plain)
+        await dnsmasq.ensure(self.name, self.directory, self._effective_config)

@@ -10,20 +10,20 @@ from pathlib import Path
 from typing import Any
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc import netlink
 from lxdnode.drivers.network import openvswitch
-from lxdnode.drivers.runtime import netlink
 
-_ROUTERS = ("ipv6/conf/{}/accept_ra", "ipv4/conf/{}/accept_redirects", "ipv4/conf/all/accept_redirects")
+_RA_AND_REDIRECT_SYSCTLS = ("ipv6/conf/{}/accept_ra", "ipv4/conf/{}/accept_redirects", "ipv4/conf/all/accept_redirects")
 """Sysctls for router advertisements and ICMP redirects. A host that does not forward accepts IPv4 redirects if either
 the interface's or the `all` setting is on. Other interfaces keep their own setting.
 """
 
-_SHUT = ("ipv6/conf/{}/disable_ipv6", "ipv4/conf/{}/rp_filter")
+_DROP_INPUT_SYSCTLS = ("ipv6/conf/{}/disable_ipv6", "ipv4/conf/{}/rp_filter")
 """Sysctls that make an interface without an address drop all packets except broadcasts from 0.0.0.0. Needed for the
 userspace datapath of Open vSwitch, which only copies a port's frames and removes its tc filters.
 """
 
-_LINK_LOCAL = (
+_LINK_LOCAL_FILTER = (
     (0x20, 0, 0, 0),  # Load the first four bytes of the destination MAC.
     (0x15, 0, 3, 0x0180C200),  # If they differ, jump to the last instruction.
     (0x28, 0, 0, 4),  # Load the other two bytes.
@@ -37,7 +37,7 @@ _ALL_BUT_PAUSE = 0xFFFD
 """`group_fwd_mask` for 01:80:c2:00:00:00 to 0f, except 01 (pause frames), whose bit the bridge rejects."""
 
 
-def join(kernel: Any, bridge: str, port: str, vlan: int = 0, *, filtered: bool = False) -> None:
+def join(ipr: Any, bridge: str, port: str, vlan: int = 0, *, filtered: bool = False) -> None:
     """Attach an interface to a bridge and bring it up.
 
     Args:
@@ -53,43 +53,43 @@ def join(kernel: Any, bridge: str, port: str, vlan: int = 0, *, filtered: bool =
     if openvswitch.is_switch(bridge):
         openvswitch.add_port(bridge, port, vlan)
     else:
-        kernel.link("set", index=index, master=socket.if_nametoindex(bridge))
+        ipr.link("set", index=index, master=socket.if_nametoindex(bridge))
         if filtered:
-            set_filtered(kernel, port, True)
-    kernel.link("set", index=index, state="up")
+            set_filtered(ipr, port, True)
+    ipr.link("set", index=index, state="up")
 
 
-def set_filtered(kernel: Any, port: str, filtered: bool) -> None:
+def set_filtered(ipr: Any, port: str, filtered: bool) -> None:
     """Set whether a port of a native bridge passes link-local frames to the bridge's nftables rules."""
-    kernel.brport("set", index=socket.if_nametoindex(port), group_fwd_mask=_ALL_BUT_PAUSE if filtered else 0)
+    ipr.brport("set", index=socket.if_nametoindex(port), group_fwd_mask=_ALL_BUT_PAUSE if filtered else 0)
 
 
-def leave(kernel: Any, bridge: str, port: str) -> None:
+def leave(ipr: Any, bridge: str, port: str) -> None:
     """Detach an interface from a native or Open vSwitch bridge."""
     if openvswitch.is_switch(bridge):
         openvswitch.remove_port(bridge, port)
     else:
-        kernel.link("set", index=socket.if_nametoindex(port), master=0)
+        ipr.link("set", index=socket.if_nametoindex(port), master=0)
 
 
-def is_in(kernel: Any, bridge: str, port: str) -> bool:
+def is_port_of(ipr: Any, bridge: str, port: str) -> bool:
     """Return whether an interface is a port of the given bridge."""
     if openvswitch.is_switch(bridge):
         return port in openvswitch.ports(bridge)
-    masters = [kernel.get_links(index)[0].get_attr("IFLA_MASTER") for index in kernel.link_lookup(ifname=port)]
+    masters = [ipr.get_links(index)[0].get_attr("IFLA_MASTER") for index in ipr.link_lookup(ifname=port)]
     return socket.if_nametoindex(bridge) in masters
 
 
-def heed_no_router(interface: str) -> None:
+def disable_ra_and_redirects(interface: str) -> None:
     """Ignore IPv6 router advertisements and IPv4 ICMP redirects on an interface.
 
     Otherwise a container could become the host's router or divert its traffic. Also clears the host-wide
     `net.ipv4.conf.all.accept_redirects`.
     """
-    _write(_ROUTERS, interface, "0")
+    _write_sysctls(_RA_AND_REDIRECT_SYSCTLS, interface, "0")
 
 
-def guard(port: str) -> None:
+def drop_link_local(port: str) -> None:
     """Drop frames that arrive on a bridge port for the link-local addresses 01:80:c2:00:00:00 to 0f.
 
     A bridge delivers these to the host on the port itself, bypassing the bridge's rules, and learns their source
@@ -99,10 +99,10 @@ def guard(port: str) -> None:
         DriverError: The tc filter could not be added.
         OSError: The port does not exist or a sysctl could not be set.
     """
-    _write(_SHUT, port, "1")
+    _write_sysctls(_DROP_INPUT_SYSCTLS, port, "1")
     index = socket.if_nametoindex(port)
     try:
-        netlink.filter_incoming(index, [struct.pack("=HBBI", *step) for step in _LINK_LOCAL])
+        netlink.set_ingress_filter(index, [struct.pack("=HBBI", *step) for step in _LINK_LOCAL_FILTER])
     except OSError as error:
         raise DriverError(
             f"Failed to add a tc filter to {port} ({error.strerror}): a bridged nic needs the kernel modules "
@@ -110,7 +110,7 @@ def guard(port: str) -> None:
         ) from None
 
 
-def _write(files: Iterable[str], interface: str, value: str) -> None:
+def _write_sysctls(files: Iterable[str], interface: str, value: str) -> None:
     for file in (Path("/proc/sys/net", one.format(interface)) for one in files):
         if file.exists():  # Missing if the host has no IPv6.
             file.write_text(value)

@@ -10,17 +10,17 @@ from lxdnode.drivers.errors import DriverError
 _IPV4, _GLOBAL = 2, 0
 
 
-def find() -> str:
+def default_subnet() -> str:
     """Return the IPv4 subnet of the interface that has the default route.
 
     Raises:
         DriverError: There is no default route, or its interface does not have exactly one subnet.
     """
-    with IPRoute() as kernel:
-        above = [route.get_attr("RTA_OIF") for route in kernel.get_default_routes(family=_IPV4)]
+    with IPRoute() as ipr:
+        above = [route.get_attr("RTA_OIF") for route in ipr.get_default_routes(family=_IPV4)]
         if not above:
             raise DriverError("No default gateway for IPv4")
-        found = {_address(entry).network for entry in kernel.get_addr(family=_IPV4, index=above[0], scope=_GLOBAL)}
+        found = {_address(entry).network for entry in ipr.get_addr(family=_IPV4, index=above[0], scope=_GLOBAL)}
     if len(found) > 1:
         raise DriverError("More than one IPv4 subnet on default interface")
     if not found:
@@ -28,17 +28,17 @@ def find() -> str:
     return str(found.pop())
 
 
-def place(underlay: IPv4Network) -> tuple[IPv4Address, int]:
+def address_and_mtu(underlay: IPv4Network) -> tuple[IPv4Address, int]:
     """Return this host's address in an underlay subnet and the MTU of its interface.
 
     Raises:
         DriverError: The host has no address in the subnet.
     """
-    with IPRoute() as kernel:
-        for entry in kernel.get_addr(family=_IPV4):
+    with IPRoute() as ipr:
+        for entry in ipr.get_addr(family=_IPV4):
             address = _address(entry).ip
             if address in underlay:
-                (link,) = kernel.get_links(entry["index"])
+                (link,) = ipr.get_links(entry["index"])
                 return address, int(link.get_attr("IFLA_MTU"))
     raise DriverError(f"No address found in subnet {underlay}")
 

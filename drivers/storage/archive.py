@@ -14,17 +14,17 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers import jail
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect
-from lxdnode.drivers.storage import stream
+from lxdnode.drivers.storage import tar_transfer
 
-INDEX, DESCRIPTION = "backup/index.yaml", "backup/container/backup.yaml"
+INDEX, BACKUP_YAML = "backup/index.yaml", "backup/container/backup.yaml"
 HEADER = "backup/optimized_header.yaml"
 CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
 _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
-_LITERALLY = ("--no-wildcards", "--no-unquote")
+_LITERAL_NAMES = ("--no-wildcards", "--no-unquote")
 """Makes tar take the following names literally. A snapshot name may contain `*` or a backslash."""
 _DECOMPRESSORS = {"--xz": "xz", "--lzma": "xz", "--gzip": "gzip", "--bzip2": "bzip2", "--zstd": "zstd"}
 _TEXT_LIMIT = 4 << 20
@@ -60,12 +60,12 @@ async def pack(
     """
     volumes = {"/container": container} | {f"/snapshots/{name}": path for name, path in snapshots.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
-        _lay_out(Path(scratch), texts)
-        argv = _packing([name.removeprefix("/") for name in volumes], list(texts))
+        _write_files(Path(scratch), texts)
+        argv = _tar_command([name.removeprefix("/") for name in volumes], list(texts))
         await _write_signed(target, argv, {"/texts": Path(scratch), **volumes}, compressor, key)
 
 
-def stream_of(snapshot: str, path: str = "/") -> str:
+def stream_path(snapshot: str, path: str = "/") -> str:
     """Return the path of a send stream in an optimized backup.
 
     Args:
@@ -81,25 +81,25 @@ async def pack_streams(
     target: Path, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str, key: bytes
 ) -> None:
     """Write a signed optimized backup from `texts` and the stream files in the directory `stage`. See `pack`."""
-    _lay_out(stage, texts)
-    argv = ("tar", "--format=posix", *_LITERALLY, "-cf", "-", "-C", "/stage", *texts, *streams)
+    _write_files(stage, texts)
+    argv = ("tar", "--format=posix", *_LITERAL_NAMES, "-cf", "-", "-C", "/stage", *texts, *streams)
     await _write_signed(target, argv, {"/stage": stage}, compressor, key)
 
 
-async def _write_signed(target: Path, argv: Sequence[str], reads: jail.Trees, compressor: str, key: bytes) -> None:
+async def _write_signed(target: Path, argv: Sequence[str], reads: sandbox.Mounts, compressor: str, key: bytes) -> None:
     """Run the tar command `argv`, append a signature to its output, and compress the result into `target`."""
     compress = compressors.command(compressor) or ("cat",)
-    with writing(target) as descriptor:
+    with open_private(target) as descriptor:
         async with (
-            jail.running(*argv, _LARGE_RECORDS, name="tar", reads=reads, stdout=subprocess.PIPE) as tar,
-            jail.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=descriptor) as writer,
+            sandbox.running(*argv, _LARGE_RECORDS, name="tar", reads=reads, stdout=subprocess.PIPE) as tar,
+            sandbox.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=descriptor) as writer,
         ):
             assert isinstance(tar.stdout, trio.lowlevel.FdStream) and isinstance(writer.stdin, trio.lowlevel.FdStream)
             for pipe in (tar.stdout, writer.stdin):
                 with suppress(PermissionError):  # The host limits the size of pipes.
                     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _READ_SIZE)
             async with aclosing(_signed(tar.stdout, key)) as signed:
-                await stream.feed(writer, signed)
+                await tar_transfer.feed(writer, signed)
         await trio.to_thread.run_sync(os.fdatasync, descriptor)
 
 
@@ -129,7 +129,7 @@ def is_signed(plain: Path, key: bytes) -> bool:
     return hmac.compare_digest(signature, _signature(mac))
 
 
-def _lay_out(scratch: Path, texts: Mapping[str, bytes]) -> None:
+def _write_files(scratch: Path, texts: Mapping[str, bytes]) -> None:
     for path, text in texts.items():
         file = scratch / path
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -137,7 +137,7 @@ def _lay_out(scratch: Path, texts: Mapping[str, bytes]) -> None:
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[int]:
+def open_private(path: Path) -> Iterator[int]:
     """Create or truncate a root-only file and yield its descriptor."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -146,11 +146,11 @@ def writing(path: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _packing(volumes: list[str], texts: list[str]) -> list[str]:
+def _tar_command(volumes: list[str], texts: list[str]) -> list[str]:
     """Return the tar command for a backup. `volumes` are paths in the sandbox, and `texts` paths in the tarball."""
     return [
         *("tar", "--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES),
-        *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *_LITERALLY),
+        *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *_LITERAL_NAMES),
         *(f"--exclude={volume}/backup.yaml" for volume in volumes),
         *("-cf", "-", "-C", "/texts", *texts),
         *("-C", "/", *volumes),
@@ -168,7 +168,7 @@ async def read(archive: Path, member: str) -> bytes | None:
     try:
         # The file size limit kills tar if the member is too large. `--occurrence` stops it at the first match.
         argv = ("prlimit", f"--fsize={_TEXT_LIMIT}", "tar", option, "--occurrence=1", "-O", "-xf", "/archive", member)
-        await jail.run(*argv, reads={"/archive": archive}, stdout=out)
+        await sandbox.run(*argv, reads={"/archive": archive}, stdout=out)
         return os.pread(out, _TEXT_LIMIT, 0)
     except DriverError as error:
         if "Not found in archive" in str(error):
@@ -178,7 +178,7 @@ async def read(archive: Path, member: str) -> bytes | None:
         os.close(out)
 
 
-async def inflate(archive: Path, target: Path) -> Path:
+async def decompress(archive: Path, target: Path) -> Path:
     """Decompress a tarball into `target` and return that path, or return `archive` if it is not compressed.
 
     This avoids decompressing it again for each volume.
@@ -189,30 +189,32 @@ async def inflate(archive: Path, target: Path) -> Path:
     option = detect(archive).tar
     if option not in _DECOMPRESSORS:
         return archive
-    room = os.statvfs(target.parent)
-    most = room.f_bavail * room.f_frsize * 9 // 10  # Guard against decompression bombs.
-    with writing(target) as descriptor:
-        limited = ("prlimit", f"--fsize={most}")
+    space = os.statvfs(target.parent)
+    max_size = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
+    with open_private(target) as descriptor:
+        limited = ("prlimit", f"--fsize={max_size}")
         argv = (*limited, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force", "/archive")
-        await jail.run(*argv, reads={"/archive": archive}, stdout=descriptor)
+        await sandbox.run(*argv, reads={"/archive": archive}, stdout=descriptor)
     return target
 
 
-async def blocks(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
+async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
     """Stream a file from an uncompressed tarball.
 
     Raises:
         DriverError: Extraction failed, possibly after some blocks were yielded.
     """
-    argv = ("tar", *_LITERALLY, "--occurrence=1", "-xOf", "/archive", member)
-    async with jail.running(*argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE) as tool:
-        async for block in stream.blocks(tool):
+    argv = ("tar", *_LITERAL_NAMES, "--occurrence=1", "-xOf", "/archive", member)
+    async with sandbox.running(
+        *argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE
+    ) as process:
+        async for block in tar_transfer.blocks(process):
             yield bytes(block)
 
 
 async def unpack(plain: Path, member: str, volume: Path) -> None:
     """Extract the directory `member` of an uncompressed tarball into an existing volume directory."""
     depth = member.count("/") + 1
-    words = ("-p", *_ATTRIBUTES, f"--strip-components={depth}", *_LITERALLY, "-C", "/volume")
-    await jail.run("tar", *words, "-xf", "/archive", member, reads={"/archive": plain}, writes={"/volume": volume})
+    options = ("-p", *_ATTRIBUTES, f"--strip-components={depth}", *_LITERAL_NAMES, "-C", "/volume")
+    await sandbox.run("tar", *options, "-xf", "/archive", member, reads={"/archive": plain}, writes={"/volume": volume})
     (volume / "backup.yaml").unlink(missing_ok=True)

@@ -15,9 +15,9 @@ from typing import ClassVar, Protocol, Self
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import stream
-from lxdnode.drivers.storage.gauges import Gauge, of_file_system
-from lxdnode.drivers.undo import Undo
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.storage.usage import Gauge, of_file_system
 
 POOLS = "storage-pools"
 """Subdirectory of the state directory in which pools are mounted by name."""
@@ -25,7 +25,7 @@ FILES = "disks"
 """Subdirectory of the state directory that holds the loop files of pools."""
 
 
-def own_file(state: Path, pool: str) -> Path:
+def loop_file_path(state: Path, pool: str) -> Path:
     """Return the path of a loop-backed pool's backing file."""
     return state / FILES / f"{pool}.img"
 
@@ -84,7 +84,7 @@ def is_directory(path: Path) -> bool:
     return not path.is_symlink() and path.is_dir()
 
 
-def root_of(volume: Path) -> Path:
+def rootfs_of(volume: Path) -> Path:
     """Return the `rootfs` directory of a container's volume.
 
     Raises:
@@ -96,13 +96,13 @@ def root_of(volume: Path) -> Path:
     return root
 
 
-class Still(Protocol):
+class Freezer(Protocol):
     """Freezes a running container while its files are copied."""
 
     def __call__(self) -> AbstractAsyncContextManager[None]:
         """Keep the container frozen during the `async with` block."""
 
-    async def ended(self) -> None:
+    async def wait_stopped(self) -> None:
         """Wait until the container has stopped, after which its files no longer change."""
 
 
@@ -113,14 +113,14 @@ class Capabilities:
     Attributes:
         quotas: Volumes can have a size limit.
         optimized_images: Containers are cloned from an image volume instead of unpacking the image each time.
-        loses_newer: Restoring a snapshot deletes newer ones, which `zfs.remove_snapshots` must allow.
+        restore_deletes_newer: Restoring a snapshot deletes newer ones, which `zfs.remove_snapshots` must allow.
         subvolumes: Volumes are btrfs subvolumes. Backups and migrations can use send streams, and moves cache a parent
             snapshot.
     """
 
     quotas: bool = False
     optimized_images: bool = False
-    loses_newer: bool = False
+    restore_deletes_newer: bool = False
     subvolumes: bool = False
 
 
@@ -164,8 +164,8 @@ class Driver(ABC):
         self.config = dict(config)
         self.mount_point = state / POOLS / pool
         self._state = state
-        self._listing = trio.CapacityLimiter(1)
-        """Separate thread limiter for `found`, which can block for long and is called repeatedly."""
+        self._listing_limiter = trio.CapacityLimiter(1)
+        """Separate thread limiter for `list_local_volumes`, which can block for long and is called repeatedly."""
 
     @property
     @abstractmethod
@@ -180,20 +180,20 @@ class Driver(ABC):
         """
         return self.mount_point.joinpath(DIRECTORIES[volume.kind][0], volume.name)
 
-    async def found(self) -> list[Volume]:
+    async def list_local_volumes(self) -> list[Volume]:
         """List the volumes that have a directory in the pool on this host, excluding images."""
         return await trio.to_thread.run_sync(
-            lambda: list(self._listed()), limiter=self._listing, abandon_on_cancel=True
+            lambda: list(self._scan_volumes()), limiter=self._listing_limiter, abandon_on_cancel=True
         )
 
-    def _listed(self) -> Iterator[Volume]:
+    def _scan_volumes(self) -> Iterator[Volume]:
         for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
-            folder = self.mount_point / DIRECTORIES[kind][0]
-            parents = _entries(folder) if kind is Kind.SNAPSHOT else [folder]
+            directory = self.mount_point / DIRECTORIES[kind][0]
+            parents = _entries(directory) if kind is Kind.SNAPSHOT else [directory]
             for path in (path for parent in parents for path in _entries(parent)):
-                yield Volume(kind, str(path.relative_to(folder)))
+                yield Volume(kind, str(path.relative_to(directory)))
 
-    def place(self, volume: Volume) -> str:
+    def location(self, volume: Volume) -> str:
         """Return a human-readable location of a volume's data, whether or not it is mounted."""
         return str(self.path(volume))
 
@@ -205,7 +205,7 @@ class Driver(ABC):
         """
         yield self.path(volume)
 
-    async def make_ready(self, volume: Volume) -> None:  # noqa: B027  # Most drivers need nothing.
+    async def activate(self, volume: Volume) -> None:  # noqa: B027  # Most drivers need nothing.
         """Activate a volume if possible, for example before its container starts.
 
         It may have been unavailable when the pool was mounted, or have become read-only while the pool was full.
@@ -218,7 +218,7 @@ class Driver(ABC):
         """List all volumes of a shared pool, active or not, excluding images, which are per member."""
         return []
 
-    async def has_lost(self, volume: Volume) -> bool:
+    async def is_taken_over(self, volume: Volume) -> bool:
         """Return whether another host has taken over a shared volume that was active on this host."""
         return False
 
@@ -236,7 +236,7 @@ class Driver(ABC):
 
     @abstractmethod
     async def mount(self) -> None:
-        """Mount an existing pool if it is not mounted. Volumes of a shared pool are activated by `make_ready`."""
+        """Mount an existing pool if it is not mounted. Volumes of a shared pool are activated by `activate`."""
 
     async def grow(self) -> None:  # noqa: B027  # Some pools are never loop-backed.
         """Grow a mounted, loop-backed pool to its configured `size`."""
@@ -259,19 +259,19 @@ class Driver(ABC):
         found = await self.resources()
         return [Gauge(found.used / (found.total or 1))]
 
-    async def gauges_below(self) -> list[Gauge]:
+    async def backing_file_gauges(self) -> list[Gauge]:
         """Return the fill level of the host file system that holds the pool's sparse loop file, if it has one."""
-        file = own_file(self._state, self.pool)
+        file = loop_file_path(self._state, self.pool)
         if self.config.get("source") != str(file):
             return []
         space, _inodes = await of_file_system(file)
-        return [Gauge(space.share, "space on the host", f"free up space in the file system that contains {file}")]
+        return [Gauge(space.fraction, "space on the host", f"free up space in the file system that contains {file}")]
 
-    async def breakdown(self) -> str:
+    async def describe_failure(self) -> str:
         """Return a warning if the kernel has disabled the pool after an error, or "" if the pool is healthy."""
         return ""
 
-    async def keep_limits(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
+    async def reenable_quotas(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
         """Re-enable volume quotas if the kernel has silently stopped enforcing them. Called periodically."""
 
     @abstractmethod
@@ -282,7 +282,7 @@ class Driver(ABC):
 
     @abstractmethod
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: "Driver | None" = None, still: Still | None = None
+        self, source: Volume, target: Volume, *, origin: "Driver | None" = None, still: Freezer | None = None
     ) -> Path:
         """Create the volume `target` as a copy of `source` and return its path.
 
@@ -297,13 +297,13 @@ class Driver(ABC):
         targets: Sequence[Volume],
         *,
         origin: "Driver | None" = None,
-        still: Still | None = None,
+        still: Freezer | None = None,
     ) -> None:
         """Copy several related volumes, creating either all of them or none.
 
         Snapshots come first, oldest first. `still` applies to the last volume. See `copy_volume`.
         """
-        async with Undo() as undo:
+        async with Rollback() as undo:
             for source, target in reversed(list(zip(sources, targets, strict=True))):
                 await self.copy_volume(source, target, origin=origin, still=still if source == sources[-1] else None)
                 undo.add(f"remove {target}", self.delete_volume, target)
@@ -345,7 +345,7 @@ class Driver(ABC):
         """Return the bytes that a volume uses, or None if that is too expensive to determine."""
 
 
-class Sender(Driver):
+class StreamingDriver(Driver):
     """A storage driver with native send streams, which transfer data shared between volumes only once."""
 
     @abstractmethod
@@ -357,9 +357,12 @@ class Sender(Driver):
 
     @abstractmethod
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        """Create volumes from the output of `send` on a trusted host. On failure, the caller deletes what was created."""
+        """Create volumes from the output of `send` on a trusted host.
 
-    def _gains_by_streams(self, origin: Driver) -> bool:
+        On failure, the caller deletes what was created.
+        """
+
+    def _prefers_streams(self, origin: Driver) -> bool:
         """Return whether send streams are better than separate copies for a source pool of the same driver."""
         return origin.mount_point != self.mount_point
 
@@ -373,27 +376,27 @@ class Sender(Driver):
         targets: Sequence[Volume],
         *,
         origin: Driver | None = None,
-        still: Still | None = None,
+        still: Freezer | None = None,
     ) -> None:
         if not (
             isinstance(origin, type(self))
-            and self._gains_by_streams(origin)
+            and self._prefers_streams(origin)
             and all([await self._can_receive(*pair, origin) for pair in zip(sources, targets, strict=True)])
         ):
             await super().copy_volumes(sources, targets, origin=origin, still=still)
             return
-        async with Undo() as undo, aclosing(origin.send(sources)) as blocks:
+        async with Rollback() as undo, aclosing(origin.send(sources)) as blocks:
             for target in targets:
                 if await self.has_volume(target):
-                    raise DriverError(f"Cannot create {target}: {self.place(target)} already exists")
+                    raise DriverError(f"Cannot create {target}: {self.location(target)} already exists")
                 undo.add(f"remove {target}", self.delete_volume, target)
             async with still() if still else nullcontext():
                 first = await anext(blocks)
-            async with aclosing(stream.joined(first, blocks)) as whole:
+            async with aclosing(tar_transfer.prepend(first, blocks)) as whole:
                 await self.receive(targets, whole)
 
 
-def close_pool(directory: Path) -> None:
+def restrict_to_root(directory: Path) -> None:
     """Make a pool's directory accessible to root only.
 
     Containers control the modes of their volumes, and their files may be setuid host root.

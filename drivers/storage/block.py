@@ -12,23 +12,23 @@ import trio
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import tree
+from lxdnode.drivers.storage import fsutil
 
 DRIVERS = ("btrfs", "dir")
 """Drivers that support block volumes. On the others LXD uses a block device, which a file cannot replace."""
 _FILE = "root.img"
-_USUAL, _BOUNDARY = "10GiB", 8192
+_DEFAULT_SIZE, _BOUNDARY = "10GiB", 8192
 """LXD's default size, and the multiple of bytes to which it rounds up."""
-_PIECE = 128 << 10
+_CHUNK_SIZE = 128 << 10
 
 
 def size_of(config: Mapping[str, str]) -> int:
     """Return the size in bytes that a block volume's configuration specifies, rounded up as in LXD."""
-    size = parse_size(config.get("size", "")) or parse_size(_USUAL)
+    size = parse_size(config.get("size", "")) or parse_size(_DEFAULT_SIZE)
     return size + -size % _BOUNDARY
 
 
-async def measure(volume: Path) -> int:
+async def current_size(volume: Path) -> int:
     """Return the current size of a block volume in bytes."""
     async with _opened(volume, os.O_RDONLY) as file:
         return os.fstat(file).st_size
@@ -40,7 +40,7 @@ async def grow(volume: Path, size: int) -> None:
         raise DriverError(f"A block volume of {size} bytes is too large. Specify a smaller size")
     async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_grow, file, size)
-    await tree.sync_names(volume)
+    await fsutil.sync_directories(volume)
 
 
 def _grow(file: int, size: int) -> None:
@@ -52,30 +52,30 @@ def _grow(file: int, size: int) -> None:
 async def read(volume: Path) -> AsyncGenerator[bytes, None]:
     """Stream the contents of a block volume."""
     async with _opened(volume, os.O_RDONLY) as file:
-        while piece := await trio.to_thread.run_sync(os.read, file, _PIECE):
+        while piece := await trio.to_thread.run_sync(os.read, file, _CHUNK_SIZE):
             yield piece
 
 
-async def write(volume: Path, pieces: AsyncIterator[bytes], *, most: int) -> None:
-    """Replace a block volume's contents with a stream of at most `most` bytes. The caller must sync it."""
+async def write(volume: Path, pieces: AsyncIterator[bytes], *, max_size: int) -> None:
+    """Replace a block volume's contents with a stream of at most `max_size` bytes. The caller must sync it."""
     async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         end = 0
         async for piece in pieces:
-            if end + len(piece) > most:
+            if end + len(piece) > max_size:
                 raise DriverError(
-                    f"The disk image is larger than the volume's size of {most} bytes. Increase the size first"
+                    f"The disk image is larger than the volume's size of {max_size} bytes. Increase the size first"
                 )
             await trio.to_thread.run_sync(_update, file, end, piece)
             end += len(piece)
         await trio.to_thread.run_sync(os.ftruncate, file, end)
 
 
-def _update(file: int, place: int, piece: bytes) -> None:
+def _update(file: int, offset: int, piece: bytes) -> None:
     """Write a chunk only if it differs, which preserves holes and extents shared with snapshots."""
-    if os.pread(file, len(piece), place).ljust(len(piece), b"\0") != piece:
+    if os.pread(file, len(piece), offset).ljust(len(piece), b"\0") != piece:
         done = 0
         while done < len(piece):
-            done += os.pwrite(file, piece[done:], place + done)
+            done += os.pwrite(file, piece[done:], offset + done)
 
 
 @asynccontextmanager

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.command import run, run_to_end
+from lxdnode.drivers.command import run, run_uninterruptible
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import disks
+from lxdnode.drivers.storage import backing_device
 
 _SECTOR = 512
 
@@ -34,7 +34,7 @@ class _Filesystem:
     options: tuple[str, ...] = ()
 
 
-_SHRINKING = "ext4"
+_SHRINKABLE = "ext4"
 """The only file system that can be shrunk while unmounted."""
 _KINDS = {
     "btrfs": _Filesystem(
@@ -63,8 +63,8 @@ async def mount(device: Path, path: Path, options: str) -> None:
     kind = await kind_of(device)
     if kind not in _KINDS:
         raise DriverError(f"{device} has no supported file system (btrfs, ext4 or xfs)")
-    words = ",".join([*filter(None, options.split(",")), *_KINDS[kind].options]) or "defaults"
-    await run("mount", "-t", kind, "-o", words, device, path)
+    all_options = ",".join([*filter(None, options.split(",")), *_KINDS[kind].options]) or "defaults"
+    await run("mount", "-t", kind, "-o", all_options, device, path)
 
 
 async def grow(device: Path, path: Path) -> None:
@@ -75,15 +75,15 @@ async def grow(device: Path, path: Path) -> None:
 
 async def kind_of(device: Path) -> str:
     """Return the type of the file system on a device."""
-    return await disks.probe(device, "TYPE", _KINDS)
+    return await backing_device.probe(device, "TYPE", _KINDS)
 
 
 def can_shrink(kind: str) -> bool:
     """Return whether a file system type supports shrinking."""
-    return kind == _SHRINKING
+    return kind == _SHRINKABLE
 
 
-def can_double(kind: str) -> bool:
+def can_mount_clone(kind: str) -> bool:
     """Return whether a block-level clone can be mounted alongside its origin. btrfs treats equal UUIDs as one file
     system.
     """
@@ -102,17 +102,17 @@ async def shrink(device: Path, size: int) -> None:
         raise DriverError(f"{device} is in use. Stop whatever uses it before shrinking it") from None
     if not can_shrink(await kind_of(device)):
         raise DriverError(
-            f"Only volumes with {_SHRINKING} can be shrunk. Copy this volume's contents to a smaller volume instead"
+            f"Only volumes with {_SHRINKABLE} can be shrunk. Copy this volume's contents to a smaller volume instead"
         )
     check = ("e2fsck", "-f", "-p", device)
     try:
-        await run_to_end(*check)
+        await run_uninterruptible(*check)
     except DriverError:  # e2fsck also exits non-zero after a successful repair, so check again.
-        await run_to_end(*check)
-    await run_to_end("resize2fs", device, f"{size // _SECTOR}s")
+        await run_uninterruptible(*check)
+    await run_uninterruptible("resize2fs", device, f"{size // _SECTOR}s")
 
 
-async def has_given_up(path: Path) -> bool:
+async def needs_remount(path: Path) -> bool:
     """Return whether a file system rejects writes until it is remounted, as after its pool was full.
 
     ext4 reveals this only on a write attempt, so a nonexistent xattr is removed as a probe.

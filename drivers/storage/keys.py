@@ -6,30 +6,32 @@ from datetime import UTC, datetime, timedelta
 
 from lxdnode.drivers.config import InvalidKey, Key, Table, boolean, is_false, one_of, size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import decode
+from lxdnode.drivers.linux.idmap import decode
 
 _SECONDS = {"S": 1, "M": 60, "H": 3600, "d": 86400, "w": 7 * 86400}
 _FILESYSTEM = one_of("btrfs", "ext4", "xfs")
 LAST_MAP, NEXT_MAP = "volatile.idmap.last", "volatile.idmap.next"
-MAPS = (LAST_MAP, NEXT_MAP)
+IDMAP_KEYS = (LAST_MAP, NEXT_MAP)
 """Volume keys that record how the files' ownership is shifted."""
 SHIFTED = "security.shifted"
-CUSTOM = (SHIFTED, "snapshots.expiry")
+CUSTOM_ONLY = (SHIFTED, "snapshots.expiry")
 """Keys that only custom volumes accept."""
-_LONGEST_MAP = 100_000
+_MAX_IDMAP_SIZE = 100_000
 """Maximum size in bytes of an ID map value, more than any valid map needs. Another server may set it and it cannot be
 changed, so one that fills a database transaction would make the volume undeletable.
 """
 _OPTIONS = "block.mount_options"
-_HARMLESS = re.compile(r"(no)?(atime|diratime|relatime|strictatime|lazytime|discard)|nodev|noexec|nosuid|(dir)?sync")
+_SAFE_MOUNT_OPTIONS = re.compile(
+    r"(no)?(atime|diratime|relatime|strictatime|lazytime|discard)|nodev|noexec|nosuid|(dir)?sync"
+)
 """Mount options that are accepted from another server. Others can name host directories or devices, or halt the host.
 """
 
 
 def id_map(value: str) -> None:
     """Validate an ID map in JSON format."""
-    if len(value.encode()) > _LONGEST_MAP:
-        raise ValueError(f"Invalid id map: it is longer than {_LONGEST_MAP} bytes")
+    if len(value.encode()) > _MAX_IDMAP_SIZE:
+        raise ValueError(f"Invalid id map: it is longer than {_MAX_IDMAP_SIZE} bytes")
     try:
         decode(value)
     except DriverError as error:
@@ -42,12 +44,12 @@ def expiry(value: str, start: datetime) -> datetime:
     Raises:
         ValueError: The expression is malformed.
     """
-    words = value.split()
-    if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", word) for word in words) or len({w[-1] for w in words}) < len(
-        words
+    terms = value.split()
+    if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", word) for word in terms) or len({w[-1] for w in terms}) < len(
+        terms
     ):
         raise ValueError("Invalid expiry expression: use numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
-    counts = {word[-1]: int(word[:-1]) for word in words}
+    counts = {word[-1]: int(word[:-1]) for word in terms}
     year, month = divmod((start.year + counts.pop("y", 0)) * 12 + start.month - 1 + counts.pop("m", 0), 12)
     try:
         rest = timedelta(days=start.day - 1, seconds=sum(count * _SECONDS[unit] for unit, count in counts.items()))
@@ -76,11 +78,13 @@ def _mount_options(value: str) -> None:
 POOL = Table(
     "Invalid storage pool configuration key: {key}",
     [
-        Key("size", size, member=True, live=True, doc="Size of the loop file, in bytes or with a unit. It can be increased."),
+        Key("size", size, member=True, live=True, doc=("Size of the loop file, in bytes or with a unit. "
+        "It can be increased.")),
         Key("source", member=True, doc="Directory, block device, volume group, dataset or OSD pool."),
         Key("volatile.initial_source", member=True, extension="storage_volatile_initial_source",
             doc="The source as originally specified."),
-        Key("volatile.pool.pristine", extension="storage_driver_ceph", doc="Whether the OSD pool was created for this storage pool."),
+        Key("volatile.pool.pristine", extension="storage_driver_ceph", doc=("Whether the OSD pool was created for this "
+        "storage pool.")),
         # LXD defaults to user_subvol_rm_allowed. Without ID-mapped mounts, that would let container root delete other
         # containers' subvolumes by ID.
         Key("btrfs.mount_options", _mount_options, live=True,
@@ -88,8 +92,11 @@ POOL = Table(
         Key("ceph.cluster_name", default="ceph", extension="storage_driver_ceph", doc="Name of the Ceph cluster."),
         Key("ceph.osd.force_reuse", boolean, extension="storage_ceph_force_osd_reuse",
             doc="Whether to use an OSD pool that another server has claimed."),
-        Key("ceph.osd.pg_num", size, default="32", extension="storage_driver_ceph", doc="Number of placement groups of the OSD pool."),
-        Key("ceph.osd.pool_name", extension="storage_driver_ceph", doc="Name of the OSD pool; defaults to the storage pool's name."),
+        Key("ceph.osd.pg_num", size, default="32", extension="storage_driver_ceph", doc=("Number of "
+        "placement groups of "
+        "the OSD pool.")),
+        Key("ceph.osd.pool_name", extension="storage_driver_ceph", doc=("Name of the OSD pool; defaults to the storage "
+        "pool's name.")),
         Key("ceph.rbd.clone_copy", boolean, default="true", extension="storage_driver_ceph",
             doc="Whether to use RBD clones instead of full copies."),
         Key("ceph.user.name", default="admin", extension="storage_ceph_user_name", doc="Name of the Ceph user."),
@@ -105,7 +112,8 @@ POOL = Table(
         Key("volume.block.mount_options", default="discard", live=True, doc="Mount options of new volumes."),
         Key("volume.size", size, default="10GB", live=True, doc="Size of new volumes."),
         Key("volume.snapshots.expiry", check_expiry, live=True, doc="`snapshots.expiry` of new custom volumes."),
-        Key("volume.zfs.remove_snapshots", boolean, live=True, doc="Whether restoring a snapshot may delete newer snapshots."),
+        Key("volume.zfs.remove_snapshots", boolean, live=True, doc=("Whether restoring a snapshot may delete "
+        "newer snapshots.")),
         Key("volume.zfs.use_refquota", boolean, live=True, doc="Whether quotas exclude snapshots (refquota)."),
         Key("zfs.clone_copy", boolean, default="true", live=True, extension="storage_zfs_clone_copy",
             doc="Whether to use ZFS clones instead of full copies."),
@@ -188,7 +196,7 @@ def check_pool(driver: str, config: Mapping[str, str]) -> None:
     """
     POOL.validate(config)
     for name in sorted(config):
-        if not _fits(driver, name, _POOL_DRIVERS):
+        if not _applies_to(driver, name, _POOL_DRIVERS):
             raise InvalidKey(f"the key {name} cannot be used with {driver.upper()} storage pools")
     if is_false(config.get("lvm.use_thinpool")) and config.get("lvm.thinpool_name"):
         raise InvalidKey(
@@ -205,7 +213,7 @@ def check_volume(driver: str, config: Mapping[str, str]) -> None:
     """
     VOLUME.validate(config)
     for name in sorted(config):
-        if _fits(driver, name, _VOLUME_DRIVERS):
+        if _applies_to(driver, name, _VOLUME_DRIVERS):
             continue
         if name.startswith("zfs."):
             raise InvalidKey(f"the key volume.{name} cannot be used with non zfs storage volumes")
@@ -214,37 +222,37 @@ def check_volume(driver: str, config: Mapping[str, str]) -> None:
 
 def known_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
     """Filter a volume configuration, such as another server's, down to the keys that a storage driver accepts."""
-    return {name: value for name, value in VOLUME.known(config).items() if _fits(driver, name, _VOLUME_DRIVERS)}
+    return {name: value for name, value in VOLUME.known(config).items() if _applies_to(driver, name, _VOLUME_DRIVERS)}
 
 
-def harmless(config: Mapping[str, str]) -> dict[str, str]:
+def without_unsafe_options(config: Mapping[str, str]) -> dict[str, str]:
     """Return another server's volume configuration with unsafe mount options removed."""
-    options = ",".join(filter(_HARMLESS.fullmatch, config.get(_OPTIONS, "").split(",")))
+    options = ",".join(filter(_SAFE_MOUNT_OPTIONS.fullmatch, config.get(_OPTIONS, "").split(",")))
     others = {name: value for name, value in config.items() if name != _OPTIONS}
     return others | {_OPTIONS: options} if options else others
 
 
-def fitting_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
+def copied_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
     """Return the keys that a volume copy keeps in a pool of the given driver: the supported ones except `user.*`."""
     known = known_volume_keys(driver, config)
     return {name: value for name, value in known.items() if not name.startswith("user.")}
 
 
-def fixed_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
+def immutable_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Return the sorted keys among `changed` that cannot be changed on a pool of the given driver."""
     return _fixed(changed, (*_POOL_CHANGES[driver], "size", "volume.snapshots.expiry"))
 
 
-def fixed_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
+def immutable_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Return the sorted keys among `changed` that cannot be changed on a volume of the given driver."""
-    return _fixed(changed, (*_VOLUME_CHANGES[driver], *CUSTOM))
+    return _fixed(changed, (*_VOLUME_CHANGES[driver], *CUSTOM_ONLY))
 
 
 def _fixed(changed: Iterable[str], changeable: tuple[str, ...]) -> list[str]:
     return sorted(name for name in changed if name not in changeable and not name.startswith("user."))
 
 
-def _fits(driver: str, name: str, table: Mapping[str, tuple[str, ...]]) -> bool:
+def _applies_to(driver: str, name: str, table: Mapping[str, tuple[str, ...]]) -> bool:
     for family, drivers in table.items():
         if name == family or (family.endswith(".") and name.startswith(family)):
             return driver in drivers

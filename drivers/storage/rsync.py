@@ -12,12 +12,12 @@ from typing import Protocol
 
 import trio
 
-from lxdnode.drivers import jail
+from lxdnode.drivers import sandbox
 
 _BLOCK = 128 * 1024
 _SENDER = ("-ar", "--devices", "--numeric-ids", "--partial", "--sparse")
 _RECEIVER = ("--server", "-vlogDtpre.iLsfx", "--numeric-ids", "--devices", "--partial", "--sparse")
-_EXACT = "--modify-window=-1"
+_EXACT_TIMES = "--modify-window=-1"
 """Receiver option that compares times to the nanosecond, since a running container keeps writing after the first pass.
 """
 _FEATURES = {
@@ -34,16 +34,16 @@ contents when times are unreliable.
 """
 VANISHED = 24
 """rsync's exit code, on both sides, when source files vanished, as they do in a running container."""
-_NOT_WRITTEN = 11
+_WRITE_ERROR = 11
 """rsync's exit code when a file cannot be written, such as on a full volume."""
 
 
 class Duplex(Protocol):
-    """Connection to the peer's rsync. `receive` returns b"" at EOF, and `finish` sends EOF."""
+    """Connection to the peer's rsync. `receive` returns b"" at EOF, and `recover` sends EOF."""
 
     async def receive(self) -> bytes: ...
     async def send(self, data: bytes) -> None: ...
-    async def finish(self) -> None: ...
+    async def recover(self) -> None: ...
 
 
 async def send(volume: Path, connection: Duplex, *, features: Collection[str] = (), limit: str = "") -> None:
@@ -75,7 +75,7 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
     ours = (inside[0], outside[1])
     to_rsync, from_rsync = trio.lowlevel.FdStream(inside[1]), trio.lowlevel.FdStream(outside[0])
     async with to_rsync, from_rsync, AsyncExitStack() as stack:
-        rsync = jail.running(
+        rsync = sandbox.running(
             *argv, name=f"sending {volume}", reads={"/volume": volume}, allowed=(0, VANISHED), pass_fds=ours
         )
         try:
@@ -83,7 +83,7 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
         finally:
             for descriptor in ours:
                 os.close(descriptor)
-        await _join(process, to_rsync, from_rsync, connection)
+        await _relay(process, to_rsync, from_rsync, connection)
 
 
 async def receive(
@@ -99,8 +99,8 @@ async def receive(
     Raises:
         DriverError: rsync failed. Files received so far are kept.
     """
-    own = (_EXACT, "--no-inc-recursive") if list_first else (_EXACT,)
-    async with jail.running(
+    own = (_EXACT_TIMES, "--no-inc-recursive") if list_first else (_EXACT_TIMES,)
+    async with sandbox.running(
         *("rsync", *_RECEIVER, *own, *_options(features), ".", "/volume/"),
         name=f"receiving {volume}",
         writes={"/volume": volume},
@@ -109,14 +109,14 @@ async def receive(
         stdout=subprocess.PIPE,
     ) as process:
         assert process.stdin is not None and process.stdout is not None
-        await _join(process, process.stdin, process.stdout, connection)
+        await _relay(process, process.stdin, process.stdout, connection)
 
 
 def _options(features: Collection[str]) -> list[str]:
     return [option for feature, options in _FEATURES.items() if feature in features for option in options]
 
 
-async def _join(
+async def _relay(
     process: trio.Process, to_rsync: trio.abc.SendStream, from_rsync: trio.abc.ReceiveStream, connection: Duplex
 ) -> None:
     """Relay data between rsync and the connection until both directions are closed and rsync has exited."""
@@ -125,10 +125,10 @@ async def _join(
         while data := await from_rsync.receive_some(_BLOCK):
             await connection.send(bytes(data))
         # Sending EOF would make the sender fail, and its error would hide the real cause.
-        if from_rsync is process.stdout and await process.wait() == _NOT_WRITTEN:
+        if from_rsync is process.stdout and await process.wait() == _WRITE_ERROR:
             nursery.cancel_scope.cancel()
         else:
-            await connection.finish()
+            await connection.recover()
     await process.wait()
 
 

@@ -1,6 +1,6 @@
 """Database record of a trusted client certificate, keyed by its fingerprint."""
 
-from lxdnode.node.store.documents import Record, Table
+from lxdnode.node.store.tables import Record, Table
 
 
 class Certificate(Record, frozen=True):

@@ -9,11 +9,11 @@ from lxdnode.node.cli.certificates import certificate, cluster_certificate
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.cluster import cluster
 from lxdnode.node.cli.completion import completion
+from lxdnode.node.cli.daemon import daemon, shutdown, version, waitready
+from lxdnode.node.cli.database import store
 from lxdnode.node.cli.history import history
-from lxdnode.node.cli.lifecycle import daemon, shutdown, version, waitready
-from lxdnode.node.cli.setup import init
-from lxdnode.node.cli.store import store
-from lxdnode.node.cli.unknown import adopt, forget
+from lxdnode.node.cli.init import init
+from lxdnode.node.cli.orphans import adopt, forget
 
 _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
@@ -42,7 +42,7 @@ for command in (
 for command in (recovery.recover, recovery.backup, recovery.restore, cluster_certificate):
     cluster.add_command(command)
 
-_UNANSWERED = (
+_NO_TERMINAL = (
     "\nError: cannot prompt for input because there is no terminal: pass the value as an option (see "
     "--help), or run this command in a terminal"
 )
@@ -64,5 +64,5 @@ def main() -> None:
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt) as error:
         has_asked = isinstance(error, click.Abort) and not sys.stdin.isatty()
-        click.echo(_UNANSWERED if has_asked else "Interrupted", err=True)
+        click.echo(_NO_TERMINAL if has_asked else "Interrupted", err=True)
         sys.exit(_EXIT_INTERRUPTED)

@@ -6,7 +6,7 @@ from urllib.parse import quote
 import click
 
 from lxdnode.node.cli.client import Client, state_directory
-from lxdnode.node.cli.lifecycle import directory_option
+from lxdnode.node.cli.daemon import directory_option
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -25,7 +25,7 @@ def certificate(directory: str | None, certificate: Path, key: Path, member: str
     other, and all members must be online.
     """
     path = "/internal/certificate" + (f"?target={quote(member, safe='')}" if member else "")
-    Client(state_directory(directory)).ask("PUT", path, {"certificate": _text(certificate), "key": _text(key)})
+    Client(state_directory(directory)).request("PUT", path, {"certificate": _text(certificate), "key": _text(key)})
     click.echo("The certificate was replaced")
 
 
@@ -39,7 +39,7 @@ def cluster_certificate(directory: str | None, certificate: Path, key: Path) -> 
     Offline members switch when they come back. Clients that pinned the old certificate must accept the new one.
     """
     body = {"cluster_certificate": _text(certificate), "cluster_certificate_key": _text(key)}
-    Client(state_directory(directory)).ask("PUT", "/1.0/cluster/certificate", body)
+    Client(state_directory(directory)).request("PUT", "/1.0/cluster/certificate", body)
     click.echo("The cluster's certificate was replaced")
 
 

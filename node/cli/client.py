@@ -42,16 +42,16 @@ class Client:
         self.socket = directory / "unix.socket"
         self._timeout = timeout
 
-    def ask(self, method: str, path: str, body: object = None) -> Any:
+    def request(self, method: str, path: str, body: object = None) -> Any:
         """Send an API request and return the response's `metadata`.
 
         For a background operation, wait for it and return its `metadata`. A `bytes` body is sent as is; any other body
         is encoded as JSON.
         """
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-        status, answer = self._exchange(method, path, data)
+        status, response = self._exchange(method, path, data)
         try:
-            envelope = json.loads(answer or b"{}")
+            envelope = json.loads(response or b"{}")
         except json.JSONDecodeError as error:
             raise ApiError(f"{method} {path}: the response is not valid JSON: {error}") from error
         if status >= 400:
@@ -62,18 +62,18 @@ class Client:
 
     def fetch(self, path: str) -> bytes:
         """Send a GET request and return the raw response body."""
-        status, answer = self._exchange("GET", path, None)
+        status, response = self._exchange("GET", path, None)
         if status >= 400:
-            raise ApiError(str(json.loads(answer).get("error", f"HTTP status {status}")), status)
-        return answer
+            raise ApiError(str(json.loads(response).get("error", f"HTTP status {status}")), status)
+        return response
 
     def _exchange(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
         connection = _UnixConnection(self.socket, self._timeout)
         kind = "application/json" if body is None or body[:1] in (b"{", b"[") else "application/octet-stream"
         try:
             connection.request(method, path, body, {"Content-Type": kind})
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
         except (OSError, http.client.HTTPException) as error:
             raise ApiError(f"{self.socket}: {error}. Is the daemon running? (lxd-node daemon)") from error
         finally:
@@ -82,7 +82,7 @@ class Client:
     def exists(self, path: str) -> bool:
         """Return whether an API resource exists, that is, whether a GET succeeds rather than returning 404."""
         try:
-            self.ask("GET", path)
+            self.request("GET", path)
         except ApiError as error:
             if error.code == 404:
                 return False
@@ -98,7 +98,7 @@ class Client:
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             try:
-                self.ask("GET", "/internal/ready")
+                self.request("GET", "/internal/ready")
                 return
             except ApiError as error:
                 if deadline is not None and time.monotonic() >= deadline:
@@ -107,7 +107,7 @@ class Client:
             time.sleep(0.05)
 
     def _wait(self, operation: str) -> Any:
-        done = self.ask("GET", f"{operation}/wait")
+        done = self.request("GET", f"{operation}/wait")
         if done["status_code"] >= 400:
             raise ApiError(done["err"] or done["status"], 500)
         return done["metadata"]

@@ -9,10 +9,10 @@ from urllib.parse import quote
 import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
-from lxdnode.node.cli.lifecycle import directory_option
-from lxdnode.node.cli.output import format_option, progress, show, show_losses, visible
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show, show_dropped
 from lxdnode.node.settings.keys import with_port
-from lxdnode.node.wire.fingerprint import fingerprint_of_pem
+from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
 _RENEWED = (
     "The removed member has the cluster's key, so the cluster certificate was replaced: clients must accept the new one"
@@ -40,7 +40,7 @@ def list_members(directory: str | None, style: str) -> None:
     rows = _members(client)
     show(rows, _LIST, style)
     if style == "table" and len(rows) > 1:
-        click.echo(_reserve(client.ask("GET", "/internal/cluster/status")))
+        click.echo(_fault_tolerance(client.request("GET", "/internal/cluster/status")))
 
 
 @cluster.command("show")
@@ -60,45 +60,45 @@ def show_member(directory: str | None, name: str, style: str) -> None:
 @format_option
 def status(directory: str | None, style: str) -> None:
     """Show the Raft leader and term, each member's applied index, and problems that need attention."""
-    answer = Client(state_directory(directory)).ask("GET", "/internal/cluster/status")
+    response = Client(state_directory(directory)).request("GET", "/internal/cluster/status")
     if style == "table":
-        store = answer["store"]
-        leader, level = answer["leader"] or "(none)", store["level"]
+        store = response["store"]
+        leader, level = response["leader"] or "(none)", store["level"]
         click.echo(f"leader {leader}, term {store['term']}, index {store['applied']}, schema version {level}")
-    show(answer["members"], _STATUS, style)
-    for line in _trouble(answer) if style == "table" else ():
-        click.echo(visible(line))
+    show(response["members"], _STATUS, style)
+    for line in _problems(response) if style == "table" else ():
+        click.echo(escape_unprintable(line))
 
 
-def _reserve(answer: dict[str, Any]) -> str:
+def _fault_tolerance(response: dict[str, Any]) -> str:
     """Describe how many more members can fail before the cluster loses quorum."""
-    if answer["excluded"]:
-        return str(answer["excluded"])
-    if answer["missing"]:
-        return f"the cluster has no quorum and is read-only: start {', '.join(answer['missing'])}"
-    count = answer["raft"]["may_fail"]
+    if response["excluded"]:
+        return str(response["excluded"])
+    if response["missing"]:
+        return f"the cluster has no quorum and is read-only: start {', '.join(response['missing'])}"
+    count = response["raft"]["may_fail"]
     if count:
         return f"{count} more {'member' if count == 1 else 'members'} may fail"
-    voters = ", ".join(answer["raft"]["voters"])
+    voters = ", ".join(response["raft"]["voters"])
     return f"no other member may fail: the cluster needs a majority of its voters ({voters}) to accept changes"
 
 
-def _trouble(answer: dict[str, Any]) -> Iterator[str]:
+def _problems(response: dict[str, Any]) -> Iterator[str]:
     """Yield one line for each problem in the cluster status that needs an administrator's attention."""
-    yield from filter(None, (answer["outdated"], answer["excluded"]))
-    if answer["store"]["disk_full"]:
+    yield from filter(None, (response["outdated"], response["excluded"]))
+    if response["store"]["disk_full"]:
         yield (
             "the disk of this member is too full for the database: free up space on the file system of its state "
             "directory"
         )
-    if answer["certificate"] != "valid":
-        yield f"the cluster's certificate: {answer['certificate']} (lxd-node cluster certificate)"
-    for name, words in answer["wrong_clocks"].items():
-        yield f"the clock of {name} is {words} the leader's: synchronize it (chrony, ntpd)"
-    yield from answer.get("full_pools", ())  # The daemon may be older than this command.
-    for item in answer["unknown"]:
+    if response["certificate"] != "valid":
+        yield f"the cluster's certificate: {response['certificate']} (lxd-node cluster certificate)"
+    for name, skew in response["wrong_clocks"].items():
+        yield f"the clock of {name} is {skew} the leader's: synchronize it (chrony, ntpd)"
+    yield from response.get("full_pools", ())  # The daemon may be older than this command.
+    for item in response["unknown"]:
         yield f"unknown data without a database record (see lxd-node adopt and lxd-node forget): {item}"
-    for item in answer["unknown_images"]:
+    for item in response["unknown_images"]:
         yield f"files of an unknown image (add it again with lxc image import, or delete them): {item}"
 
 
@@ -106,7 +106,7 @@ def _trouble(answer: dict[str, Any]) -> Iterator[str]:
 @directory_option
 def leader(directory: str | None) -> None:
     """Print the name of the cluster's Raft leader."""
-    name = Client(state_directory(directory)).ask("GET", "/internal/cluster/status")["leader"]
+    name = Client(state_directory(directory)).request("GET", "/internal/cluster/status")["leader"]
     if not name:
         raise ApiError("the cluster has no leader now: a majority of its voters is not reachable")
     click.echo(name)
@@ -141,7 +141,7 @@ def join(
         "member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": ""}],
     }
     with progress("joining"):
-        Client(state_directory(directory)).ask("PUT", "/1.0/cluster", body)
+        Client(state_directory(directory)).request("PUT", "/1.0/cluster", body)
     click.echo(f"{body['server_name']} is now a member of the cluster at {target}")
 
 
@@ -154,17 +154,17 @@ def remove(directory: str | None, name: str, force: bool) -> None:
 
     With --force, objects that exist only on that member are listed and dropped from the database.
     """
-    from lxdnode.node.wire.keypair import is_own_make  # Slow to import, and only this command needs it.
+    from lxdnode.node.tls.keypair import is_autogenerated  # Slow to import, and only this command needs it.
 
     client, path = Client(state_directory(directory)), f"/1.0/cluster/members/{quote(name, safe='')}"
-    lost = client.ask("GET", f"/internal/cluster/recover?without={quote(name, safe='')}") if force else []
-    shown = client.ask("GET", "/1.0")["environment"]["certificate"]
+    lost = client.request("GET", f"/internal/cluster/recover?without={quote(name, safe='')}") if force else []
+    shown = client.request("GET", "/1.0")["environment"]["certificate"]
     with progress("removing"):
-        client.ask("DELETE", path + ("?force=1" if force else ""))
+        client.request("DELETE", path + ("?force=1" if force else ""))
     click.echo(f"{name} was removed")
     if force:
-        show_losses(lost)
-        click.echo(_RENEWED if is_own_make(shown) else _TO_RENEW)
+        show_dropped(lost)
+        click.echo(_RENEWED if is_autogenerated(shown) else _TO_RENEW)
 
 
 @cluster.command()
@@ -177,7 +177,7 @@ def leave(directory: str | None) -> None:
     kept; recover it with `lxd-node adopt`.
     """
     with progress("leaving"):
-        Client(state_directory(directory)).ask("PUT", "/1.0/cluster", {"enabled": False})
+        Client(state_directory(directory)).request("PUT", "/1.0/cluster", {"enabled": False})
     click.echo(
         "This server is now standalone and has kept all its data. Use lxd-node adopt to recover anything that is "
         "not listed"
@@ -187,7 +187,7 @@ def leave(directory: str | None) -> None:
 def _is_in_cluster(directory: str | None, certificate: str) -> bool:
     """Return whether this server is already in the cluster with this certificate, e.g. after an interrupted join."""
     state = state_directory(directory)
-    if not Client(state).ask("GET", "/1.0/cluster")["enabled"]:
+    if not Client(state).request("GET", "/1.0/cluster")["enabled"]:
         return False
     own = (state / "cluster.crt").read_text()
     return fingerprint_of_pem(own) == fingerprint_of_pem(certificate)
@@ -212,5 +212,5 @@ def confirm_certificate(certificate: str, expected: str | None) -> None:
 
 
 def _members(client: Client) -> list[dict[str, Any]]:
-    rows = client.ask("GET", "/1.0/cluster/members?recursion=1")
+    rows = client.request("GET", "/1.0/cluster/members?recursion=1")
     return [{"name": row["server_name"], **row} for row in rows]

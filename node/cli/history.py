@@ -9,8 +9,8 @@ import click
 import yaml
 
 from lxdnode.node.cli.client import Client, state_directory
-from lxdnode.node.cli.lifecycle import directory_option
-from lxdnode.node.cli.output import format_option, show, visible
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable, format_option, show
 
 _COLUMNS = ("index", "time", "author", "member", "request")
 _PAGE = 1000
@@ -18,7 +18,7 @@ _LAST = 20
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def choices(command: F) -> F:
+def history_options(command: F) -> F:
     """Add the history filter and output options to a command."""
     options = (
         click.option(
@@ -46,7 +46,7 @@ def choices(command: F) -> F:
 
 @click.command()
 @directory_option
-@choices
+@history_options
 def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> None:
     """Show the history of changes to the cluster: what changed, when, and who requested it.
 
@@ -59,18 +59,21 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
         lxd-node history --since 0 --object /1.0/profiles/web --format json
     """
     client = Client(state_directory(directory))
-    rows = collect(lambda values: client.ask("GET", f"/internal/history?{urlencode(values)}"), wanted)
+    rows = collect(lambda values: client.request("GET", f"/internal/history?{urlencode(values)}"), wanted)
     print_history(rows, style, diff)
 
 
-def collect(ask: Callable[[dict[str, str]], Any], wanted: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield history entries, fetching them page by page with `ask`. A missing range yields {"gap": [from, to]}."""
+def collect(fetch_page: Callable[[dict[str, str]], Any], wanted: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield history entries, fetching them page by page with `fetch_page`.
+
+    A missing range yields {"gap": [from, to]}.
+    """
     left = wanted["limit"] or (None if wanted["since"] else _LAST)
     values = {name: str(value) for name, value in wanted.items() if value}
     while left is None or left > 0:
         page = min(_PAGE, left or _PAGE)
-        answer = ask({**values, "limit": str(page)})
-        rows, gaps = answer["entries"], answer["gaps"]
+        response = fetch_page({**values, "limit": str(page)})
+        rows, gaps = response["entries"], response["gaps"]
         for row in rows if left is None else rows[:left]:
             while gaps and gaps[0][1] <= row["index"]:
                 yield _gap(*gaps.pop(0))
@@ -92,32 +95,32 @@ def print_history(rows: Iterator[dict[str, Any]], style: str, diff: bool) -> Non
         show(list(rows), _COLUMNS, style)
     elif diff:
         for row in rows:
-            click.echo(_described(row))
+            click.echo(_format_diff(row))
     else:
-        show([_shortened(row) for row in rows], _COLUMNS, style)
+        show([_table_row(row) for row in rows], _COLUMNS, style)
 
 
-def _shortened(row: dict[str, Any]) -> dict[str, Any]:
+def _table_row(row: dict[str, Any]) -> dict[str, Any]:
     """Convert a history entry to a compact table row."""
     if "gap" in row:
-        return {"index": row["gap"][0], "request": _words(row)}
+        return {"index": row["gap"][0], "request": _gap_message(row)}
     kind, _colon, name = row["author"].partition(":")
     return {**row, "time": row["at"][:19], "author": f"{kind}:{name[:12]}" if name else kind}
 
 
-def _words(row: dict[str, Any]) -> str:
+def _gap_message(row: dict[str, Any]) -> str:
     first, last = row["gap"]
     return f"(changes {first} to {last} are no longer in the history)"
 
 
-def _described(row: dict[str, Any]) -> str:
+def _format_diff(row: dict[str, Any]) -> str:
     if "gap" in row:
-        return f"{_words(row)}\n"
+        return f"{_gap_message(row)}\n"
     lines = [f"{row['index']}  {row['at']}  {row['author']}  member {row['member']}", row["request"]]
     for change in row["changes"]:
         lines += [f"  {change['key']}", *(f"    {line}" for line in _difference(change["before"], change["after"]))]
     lines += [f"  {one['action']} {one['source']}" for one in row["events"]]
-    return "\n".join(map(visible, lines)) + "\n"
+    return "\n".join(map(escape_unprintable, lines)) + "\n"
 
 
 def _difference(before: Any, after: Any) -> list[str]:

@@ -46,10 +46,10 @@ def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
 def _text(value: object) -> str:
     if isinstance(value, bool):
         return "YES" if value else "NO"
-    return "" if value is None else visible(str(value))
+    return "" if value is None else escape_unprintable(str(value))
 
 
-def visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape non-printable characters, so that untrusted text cannot send control sequences to the terminal."""
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
@@ -61,9 +61,9 @@ def progress(what: str) -> Iterator[None]:
         yield
 
 
-def show_losses(lost: Sequence[str]) -> None:
+def show_dropped(lost: Sequence[str]) -> None:
     """Print the objects that will be dropped from the cluster database. Their data stays on disk."""
     if lost:
         click.echo("Dropped from the database (the data stays on disk):")
     for one in sorted(lost):
-        click.echo(f"  {visible(one)}")
+        click.echo(f"  {escape_unprintable(one)}")

@@ -58,9 +58,9 @@ def _check_entry(section: str, item: object, fields: set[str]) -> None:
 def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[], object]]) -> None:
     if not config:
         return
-    before = client.ask("GET", "/1.0")["config"]
-    undo.append(lambda: client.ask("PUT", "/1.0", {"config": before}))
-    client.ask("PATCH", "/1.0", {"config": {key: _text(value) for key, value in config.items()}})
+    before = client.request("GET", "/1.0")["config"]
+    undo.append(lambda: client.request("PUT", "/1.0", {"config": before}))
+    client.request("PATCH", "/1.0", {"config": {key: _text(value) for key, value in config.items()}})
 
 
 def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: list[Callable[[], object]]) -> None:
@@ -68,30 +68,30 @@ def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: l
     url = f"{collection}/{quote(item['name'], safe='')}"
     wanted = {**item, "config": {key: _text(value) for key, value in (item.get("config") or {}).items()}}
     if not client.exists(url):
-        undo.append(lambda: client.ask("DELETE", url))
+        undo.append(lambda: client.request("DELETE", url))
         try:
-            client.ask("POST", collection, wanted)
+            client.request("POST", collection, wanted)
         except ApiError:
             undo.pop()
             raise
         return
-    before = client.ask("GET", url)
-    undo.append(lambda: client.ask("PUT", url, before))
+    before = client.request("GET", url)
+    undo.append(lambda: client.request("PUT", url, before))
     changed = {
         "config": before["config"] | wanted["config"],
         "description": item.get("description", before["description"]),
     }
     if "devices" in before:
         changed["devices"] = before["devices"] | (item.get("devices") or {})
-    client.ask("PUT", url, changed)
+    client.request("PUT", url, changed)
 
 
 def _apply_cluster(client: Client, section: dict[str, Any]) -> None:
     """Bootstrap or join a cluster as the preseed specifies. Does nothing if the server is already clustered."""
-    if not section.get("enabled") or client.ask("GET", "/1.0/cluster")["enabled"]:
+    if not section.get("enabled") or client.request("GET", "/1.0/cluster")["enabled"]:
         return
     try:
-        client.ask("PUT", "/1.0/cluster", section)
+        client.request("PUT", "/1.0/cluster", section)
     except ApiError as error:
         raise ApiError(f"Failed to configure cluster: {error}", error.code) from error
 

@@ -9,8 +9,8 @@ from typing import BinaryIO
 import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
-from lxdnode.node.cli.lifecycle import directory_option
-from lxdnode.node.cli.output import progress, show_losses
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import progress, show_dropped
 
 
 @click.command()
@@ -27,23 +27,23 @@ def recover(directory: str | None, yes: bool) -> None:
     first, then dropped from the database.
     """
     client = Client(state_directory(directory))
-    show_losses(client.ask("GET", "/internal/cluster/recover"))
+    show_dropped(client.request("GET", "/internal/cluster/recover"))
     if not yes:
         click.echo("Members that are offline now become read-only when they reach this member, and must join again.")
         click.confirm("Is the majority permanently lost, and not just disconnected?", abort=True)
     with progress("comparing the survivors"):
-        renewed = client.ask("POST", "/internal/cluster/recover")
-    compared = ", ".join(renewed["asked"]) or "no other member responded"
-    click.echo(f"This member is writable in epoch {renewed['epoch']}; compared with: {compared}")
+        result = client.request("POST", "/internal/cluster/recover")
+    compared = ", ".join(result["asked"]) or "no other member responded"
+    click.echo(f"This member is writable in epoch {result['epoch']}; compared with: {compared}")
     click.echo(
-        f"All log entries up to {renewed['index']} are kept. Entries that only the lost members had may be missing."
+        f"All log entries up to {result['index']} are kept. Entries that only the lost members had may be missing."
     )
-    if renewed["index"] > renewed["commit"]:
-        first = renewed["commit"] + 1
+    if result["index"] > result["commit"]:
+        first = result["commit"] + 1
         click.echo(
-            f"Entries {first} to {renewed['index']} may never have been acknowledged to a client, but are now applied."
+            f"Entries {first} to {result['index']} may never have been acknowledged to a client, but are now applied."
         )
-    click.echo(f"The previous database was saved in {renewed['kept']}")
+    click.echo(f"The previous database was saved in {result['kept']}")
 
 
 @click.command()
@@ -54,14 +54,14 @@ def backup(directory: str | None, file: Path) -> None:
     with progress("backing up"):
         data = Client(state_directory(directory)).fetch("/internal/cluster/backup")
         try:
-            with _opened(file) as opened:
+            with _open_backup_file(file) as opened:
                 opened.write(data)
         except OSError as error:
             raise ApiError(f"{file}: {error.strerror}") from error
     click.echo(f"{file}: {len(data)} bytes", err=True)
 
 
-def _opened(file: Path) -> BinaryIO:
+def _open_backup_file(file: Path) -> BinaryIO:
     """Open the backup destination for writing.
 
     A regular file is recreated with mode 0600, because the backup contains the cluster's key and others may be able to
@@ -98,11 +98,11 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
         data = file.read_bytes()
     except OSError as error:
         raise ApiError(f"{file}: {error.strerror}") from error
-    show_losses(client.ask("POST", "/internal/cluster/restore?dry_run=1", data))
+    show_dropped(client.request("POST", "/internal/cluster/restore?dry_run=1", data))
     if not yes:
         click.confirm(f"All changes made since {file} was written will be lost. Continue?", abort=True)
     with progress("restoring"):
-        renewed = client.ask("POST", "/internal/cluster/restore", data)
-    click.echo(f"Restored the database to index {renewed['index']}, in epoch {renewed['epoch']}")
+        result = client.request("POST", "/internal/cluster/restore", data)
+    click.echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")
     click.echo("Review who is trusted now: lxc config trust list, and core.trust_password in lxc config show")
-    click.echo(f"The previous database was saved in {renewed['kept']}")
+    click.echo(f"The previous database was saved in {result['kept']}")

@@ -9,28 +9,28 @@ from collections.abc import Mapping
 import structlog
 import trio
 
-from lxdnode.node.members.rules import name_of
-from lxdnode.node.node import Node
-from lxdnode.node.store.documents import View
-from lxdnode.raft.log import Log
+from lxdnode.node.members.db import name_of
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
-LIMIT = 1.0
+MAX_CLOCK_SKEW = 1.0
 """Maximum tolerated clock skew in seconds. Certificates, expiry times and displayed timestamps depend on the clock."""
-LOOK = 1.0
+POLL_INTERVAL = 1.0
 """Seconds between checks. Neither missed heartbeats nor clock drift produce an event."""
 
 
-async def watch_presence(node: Node, own: Log) -> None:
+async def watch_presence(node: Node, raft: RaftNode) -> None:
     """On the leader, log when members go offline and come back, until cancelled.
 
     A new leader reports offline members again, because it writes to a different log file.
     """
     known: set[int] = set()
     while True:
-        await own.leading()
-        await trio.sleep(LOOK)
-        threshold, ages = node.settings.number("cluster.offline_threshold"), own.liveness()
+        await raft.wait_until_leader()
+        await trio.sleep(POLL_INTERVAL)
+        threshold, ages = node.settings.number("cluster.offline_threshold"), raft.liveness()
         offline = {number for number, age in ages.items() if age > threshold}
         for number in offline - known:
             logger.warning("a member is offline", member=name_of(node.store.view(), number))
@@ -39,12 +39,12 @@ async def watch_presence(node: Node, own: Log) -> None:
         known = offline
 
 
-async def watch_room(own: Log) -> None:
+async def watch_disk_space(raft: RaftNode) -> None:
     """Log a warning each time the disk that holds this member's database becomes full, until cancelled."""
     was_full = False
     while True:
-        await trio.sleep(LOOK)
-        is_full = own.status().disk_full
+        await trio.sleep(POLL_INTERVAL)
+        is_full = raft.status().disk_full
         if is_full and not was_full:
             logger.warning(
                 "no space left for the cluster database: free some space on the file system of the state directory"
@@ -52,20 +52,20 @@ async def watch_room(own: Log) -> None:
         was_full = is_full
 
 
-async def watch_clocks(own: Log) -> None:
+async def watch_clocks(raft: RaftNode) -> None:
     """On the leader, log a warning each time a member's clock skew exceeds the limit, until cancelled."""
     known: set[int] = set()
     while True:
-        await own.leading()
-        await trio.sleep(LOOK)
-        found = wrong_clocks(own.skews())
+        await raft.wait_until_leader()
+        await trio.sleep(POLL_INTERVAL)
+        found = skewed_clocks(raft.skews())
         for number in found.keys() - known:
-            name = name_of(View(own.state), number)
+            name = name_of(View(raft.state), number)
             logger.warning("a member's clock is wrong", member=name, clock=f"{found[number]} the leader's")
         known = set(found)
 
 
-def wrong_clocks(skews: Mapping[int, float]) -> dict[int, str]:
+def skewed_clocks(skews: Mapping[int, float]) -> dict[int, str]:
     """Return a description of the skew, by member ID, for each clock that differs too much from the leader's."""
-    beyond = {number: skew for number, skew in skews.items() if abs(skew) > LIMIT}
+    beyond = {number: skew for number, skew in skews.items() if abs(skew) > MAX_CLOCK_SKEW}
     return {number: f"{abs(skew):.1f} s {'ahead of' if skew > 0 else 'behind'}" for number, skew in beyond.items()}

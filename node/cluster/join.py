@@ -12,32 +12,32 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.undo import Undo
-from lxdnode.node.cluster.accept import Accepted, reach
-from lxdnode.node.cluster.nouns import Nouns
-from lxdnode.node.cluster.sessions import Session, Sessions
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.cluster.accept_join import JoinResponse, resolve_member
+from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
+from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.members.joiner import Definition, Joiner
-from lxdnode.node.members.peers import Keyed, dial, dial_raft
-from lxdnode.node.members.rules import find_member, set_phase
-from lxdnode.node.node import Node
+from lxdnode.node.http.connection import request
+from lxdnode.node.members.db import find_member, set_phase
+from lxdnode.node.members.join_request import JoinPayload, JoinResource
+from lxdnode.node.members.peers import RevocableStream, dial, dial_raft
 from lxdnode.node.server.endpoints import Endpoints
-from lxdnode.node.settings.rules import advertised, change
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.settings.db import advertised_address, change
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.tls import keypair
+from lxdnode.node.tls.fingerprint import fingerprint_of_pem
+from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.version import VERSION
-from lxdnode.node.wire import keypair
-from lxdnode.node.wire.fingerprint import fingerprint_of_pem
-from lxdnode.node.wire.http import request
-from lxdnode.node.wire.keypair import KeyPair
-from lxdnode.raft.log import Log
-from lxdnode.raft.state import State
-from lxdnode.raft.transaction import LEVEL
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
-CATCH_UP = 120.0
+CATCH_UP_TIMEOUT = 120.0
 """Seconds within which a joining server must receive the Raft log."""
-_AUTHOR = "join"
+_REQUESTOR = "join"
 
 
 @dataclass(frozen=True)
@@ -62,38 +62,42 @@ class Join:
     def __init__(
         self,
         node: Node,
-        sessions: Sessions,
+        sessions: RaftSupervisor,
         endpoints: Endpoints,
-        nouns: Nouns,
+        resources: ResourceManagers,
         wanted: JoinRequest,
         addresses: Mapping[str, str],
     ) -> None:
         self._node = node
         self._sessions = sessions
         self._endpoints = endpoints
-        self._nouns = nouns
-        self._wanted = wanted
+        self._resources = resources
+        self._join_request = wanted
         self._addresses = addresses
-        self._address = advertised(addresses)
-        self._accepted: Accepted | None = None
-        self._session: Session | None = None
+        self._address = advertised_address(addresses)
+        self._accepted: JoinResponse | None = None
+        self._session: RaftSession | None = None
 
     async def run(self) -> None:
         """Join the cluster. On failure, roll everything back and re-raise the error."""
         node = self._node
-        self._nouns.check_empty(node.store.view(), node.member)
-        accepted = self._accepted = await self._ask()
+        self._resources.check_empty(node.store.view(), node.member)
+        accepted = self._accepted = await self._request_accept()
         pair = KeyPair(accepted.certificate, accepted.private_key)
-        async with Undo() as undo:
-            undo.add("restore the standalone server", self._take_back, node.log, node.member, node.shown)
-            undo.add("remove the pools and networks of the join", self._remove_parts, node.log)
-            undo.add("abort the join on the cluster", self._drop)
-            self._endpoints.show(pair)
-            self._session = await self._sessions.learn(accepted.cluster, accepted.epoch, accepted.number, self._dial)
+        async with Rollback() as undo:
+            undo.add("restore the standalone server", self._roll_back, node.log, node.member, node.server_keypair)
+            undo.add("remove the pools and networks of the join", self._remove_resources, node.log)
+            undo.add("abort the join on the cluster", self._abort_on_cluster)
+            self._endpoints.set_certificate(pair)
+            self._session = await self._sessions.start_join(
+                accepted.cluster, accepted.epoch, accepted.number, self._dial
+            )
             await self._catch_up(self._session.log)
-            self._nouns.check_empty(node.store.view(), node.member)  # Something may have been created in the meantime.
+            self._resources.check_empty(
+                node.store.view(), node.member
+            )  # Something may have been created in the meantime.
             await self._become_member(pair, undo)
-        self._sessions.forget()
+        self._sessions.delete_inactive()
 
     def number_of(self, fingerprint: str) -> int:
         """Return the ID of the member with this key fingerprint, or 0. This works before the database has arrived."""
@@ -103,42 +107,44 @@ class Join:
     async def serve_raft(self, stream: trio.abc.Stream, number: int, key: str) -> None:
         """Serve an incoming Raft connection from a cluster member, if the new Raft node has been created."""
         if self._session is not None:
-            await self._session.log.serve(Keyed(stream, lambda: key not in self._reach(number)[1]), number)
+            await self._session.log.serve(
+                RevocableStream(stream, lambda: key not in self._resolve_member(number)[1]), number
+            )
 
-    async def _ask(self) -> Accepted:
+    async def _request_accept(self) -> JoinResponse:
         """Ask the cluster to accept this server, which assigns its member ID."""
-        wanted = self._wanted
-        joiner = Joiner(
+        wanted = self._join_request
+        joiner = JoinPayload(
             proves=True,
-            has_authority=self._node.authority is not None,
+            has_authority=self._node.ca_certificate is not None,
             name=wanted.name,
             address=self._address,
             password=wanted.password,
-            level=LEVEL,
+            level=SCHEMA_VERSION,
             version=VERSION,
             member_config=list(wanted.member_config),
-            pools=_definitions(self._nouns.storage.definitions()),
-            networks=_definitions(self._nouns.networks.definitions()),
+            pools=_definitions(self._resources.storage.definitions()),
+            networks=_definitions(self._resources.networks.definitions()),
             addresses=dict(self._addresses),
         )
         try:
             metadata = await self._request("/internal/cluster/accept", joiner)
         except NodeError as error:
-            raise NodeError(_accept_words(str(error))) from error
-        return msgspec.convert(metadata, Accepted)
+            raise NodeError(_join_error_message(str(error))) from error
+        return msgspec.convert(metadata, JoinResponse)
 
     async def _request(self, path: str, body: object) -> Any:
-        pin = fingerprint_of_pem(self._wanted.cluster_certificate)
-        stream = await dial(self._node.directory, self._wanted.cluster_address, {pin})
+        pin = fingerprint_of_pem(self._join_request.cluster_certificate)
+        stream = await dial(self._node.directory, self._join_request.cluster_address, {pin})
         try:
             return (await request(stream, "POST", path, body)).metadata()
         finally:
             await trio.aclose_forcefully(stream)
 
     async def _dial(self, number: int) -> trio.abc.Stream:
-        return await dial_raft(self._node.directory, partial(self._reach, number))
+        return await dial_raft(self._node.directory, partial(self._resolve_member, number))
 
-    def _reach(self, number: int) -> tuple[str, set[str]]:
+    def _resolve_member(self, number: int) -> tuple[str, set[str]]:
         """Return a member's address and accepted fingerprints.
 
         They come from the join response until the received database includes this join.
@@ -148,17 +154,17 @@ class Join:
         view = View(self._session.log.state if self._session else State())
         if find_member(view, accepted.number) is None:
             view = View(State())
-        return reach(view, accepted.members, accepted.certificate, number)
+        return resolve_member(view, accepted.members, accepted.certificate, number)
 
-    async def _catch_up(self, joining: Log) -> None:
-        with trio.move_on_after(CATCH_UP) as scope:
-            await joining.caught_up()
+    async def _catch_up(self, joining: RaftNode) -> None:
+        with trio.move_on_after(CATCH_UP_TIMEOUT) as scope:
+            await joining.wait_until_caught_up()
         if scope.cancelled_caught:
             raise Unavailable(
-                f"the cluster's log did not arrive within {CATCH_UP:g} s: can its leader reach {self._address}?"
+                f"the cluster's log did not arrive within {CATCH_UP_TIMEOUT:g} s: can its leader reach {self._address}?"
             )
 
-    async def _become_member(self, pair: KeyPair, undo: Undo) -> None:
+    async def _become_member(self, pair: KeyPair, undo: Rollback) -> None:
         """Switch to the received database, create the pools and networks, and commit the join.
 
         The outcome of the commit is always awaited. Otherwise the cluster could count on a member that has discarded
@@ -168,18 +174,18 @@ class Join:
         assert self._session is not None and accepted is not None
         keypair.save(node.directory, "cluster", pair)
         await self._sessions.adopt(self._session)
-        node.become(self._session.log, accepted.number)
-        self._sessions.follow()
-        await self._nouns.settle_own()
+        node.switch_raft_node(self._session.log, accepted.number)
+        self._sessions.start_tasks()
+        await self._resources.create_all_on_host()
 
-        def joined(draft: Draft) -> None:
-            set_phase(draft, accepted.number, "member")
+        def joined(tx: Tx) -> None:
+            set_phase(tx, accepted.number, "member")
             # An older cluster ignores the addresses in the join request.
-            change(draft, accepted.number, self._addresses, "", replace=False)
+            change(tx, accepted.number, self._addresses, "", replace=False)
 
-        await node.store.transact(joined, author=_AUTHOR, request="PUT /1.0/cluster", undo=undo, joins=True)
+        await node.store.transact(joined, requestor=_REQUESTOR, request="PUT /1.0/cluster", undo=undo, joins=True)
 
-    async def _drop(self) -> None:
+    async def _abort_on_cluster(self) -> None:
         """Ask the cluster to discard this failed join. If that fails, the cluster discards it after a minute."""
         assert self._accepted is not None
         try:
@@ -187,32 +193,35 @@ class Join:
         except NodeError as error:
             logger.warning("failed to notify the cluster that the join failed", error=str(error))
 
-    async def _remove_parts(self, before: Log) -> None:
+    async def _remove_resources(self, before: RaftNode) -> None:
         if self._node.log is not before:
-            await self._nouns.remove_settled(self._node.store.view(), self._node.member, before)
+            await self._resources.remove_created_by_join(self._node.store.view(), self._node.member, before)
 
-    async def _take_back(self, log: Log, member: int, shown: KeyPair) -> None:
+    async def _roll_back(self, log: RaftNode, member: int, shown: KeyPair) -> None:
         """Roll back a failed join on this server, restoring its previous database and certificate."""
         node = self._node
         if node.store.log is not log:
-            node.become(await self._sessions.revert(), member)
-            self._sessions.follow()
+            node.switch_raft_node(await self._sessions.revert(), member)
+            self._sessions.start_tasks()
         if self._session is not None:
             await self._sessions.discard(self._session)
         keypair.remove(node.directory, "cluster")
-        self._endpoints.show(shown)
+        self._endpoints.set_certificate(shown)
 
 
-def _definitions(found: Mapping[str, tuple[str, Mapping[str, str]]]) -> list[Definition]:
-    return [Definition(name, dict(config), driver) for name, (driver, config) in sorted(found.items())]
+def _definitions(found: Mapping[str, tuple[str, Mapping[str, str]]]) -> list[JoinResource]:
+    return [JoinResource(name, dict(config), driver) for name, (driver, config) in sorted(found.items())]
 
 
-def _accept_words(words: str) -> str:
-    """Prefix a join error as LXD does. A wrong password fails in LXD's trust setup, before the request to add the node."""
-    if words == "not authorized":
+def _join_error_message(message: str) -> str:
+    """Prefix a join error as LXD does.
+
+    A wrong password fails in LXD's trust setup, before the request to add the node.
+    """
+    if message == "not authorized":
         return (
             "Failed to setup cluster trust: Failed to add client cert to cluster: not authorized. The trust "
             "password does not match the cluster's. To set a new one, run lxc config set core.trust_password "
             "on a member"
         )
-    return f"failed to request to add node: {words}"
+    return f"failed to request to add node: {message}"

@@ -8,35 +8,35 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node.cluster.accept import (
-    Accepted,
+from lxdnode.node.auth.identity import Peer
+from lxdnode.node.cluster.accept_join import (
+    JoinResponse,
     check_authority,
     check_certificate,
     check_entities,
-    check_same,
-    neighbours,
+    check_resources_match,
+    peer_infos,
 )
 from lxdnode.node.cluster.join import Join, JoinRequest
-from lxdnode.node.cluster.nouns import Nouns
-from lxdnode.node.cluster.refetch import Refetching
-from lxdnode.node.cluster.removals import Removals
-from lxdnode.node.cluster.sessions import Sessions
+from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
+from lxdnode.node.cluster.remove_member import MemberRemovals
+from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster.resync import ResyncResponse
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
-from lxdnode.node.members import rules
-from lxdnode.node.members.callers import Peer
-from lxdnode.node.members.joiner import Joiner
-from lxdnode.node.members.peers import Keyed
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.join_request import JoinPayload
+from lxdnode.node.members.peers import RevocableStream
 from lxdnode.node.members.records import Member
-from lxdnode.node.node import Node
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.settings.db import advertised_address, change
 from lxdnode.node.settings.keys import ADDRESS, ADDRESS_KEYS, CLUSTER_ADDRESS, with_port
-from lxdnode.node.settings.rules import advertised, change
-from lxdnode.node.store.documents import Draft, View
-from lxdnode.node.wire import keypair
-from lxdnode.node.wire.fingerprint import fingerprint_of
-from lxdnode.node.wire.waiting import unless
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.tls import keypair
+from lxdnode.node.tls.fingerprint import fingerprint_of
+from lxdnode.node.trio_util import run_until
 from lxdnode.raft.transport import BROKEN
 
 logger = structlog.get_logger(__name__)
@@ -48,28 +48,33 @@ class Membership:
     """Entry point for this member's cluster membership operations."""
 
     def __init__(
-        self, node: Node, sessions: Sessions, configuration: Configuration, endpoints: Endpoints, nouns: Nouns
+        self,
+        node: Node,
+        sessions: RaftSupervisor,
+        configuration: Configuration,
+        endpoints: Endpoints,
+        resources: ResourceManagers,
     ) -> None:
         self._node = node
         self._sessions = sessions
         self._configuration = configuration
         self._endpoints = endpoints
-        self._nouns = nouns
-        self.removals = Removals(node, nouns)
+        self._resources = resources
+        self.removals = MemberRemovals(node, resources)
         self._join: Join | None = None
 
     # Queries
 
     def member_keys(self, view: View) -> Iterator[tuple[str, str, str]]:
         """Yield (entity, name, key) for each member-specific key in the `member_config` of a joining server."""
-        for name, key in self._nouns.storage.member_keys(view):
+        for name, key in self._resources.storage.member_keys(view):
             yield "storage-pool", name, key
-        for name, key in self._nouns.networks.member_keys(view):
+        for name, key in self._resources.networks.member_keys(view):
             yield "network", name, key
 
     # Bootstrap
 
-    def bootstrap(self, name: str, author: str) -> Operation:
+    def bootstrap(self, name: str, requestor: str) -> Operation:
         """Start an operation that makes this server the first member of a new cluster.
 
         Its certificate becomes the cluster certificate, so existing clients keep working, and it generates a new one
@@ -79,26 +84,26 @@ class Membership:
         async def run(_operation: Operation) -> None:
             node = self._node
             async with node.locks.hold("cluster", "found"):
-                if rules.is_clustered(node.store.view()):
+                if member_db.is_clustered(node.store.view()):
                     raise NodeError("inconsistent state: found leftover cluster certificate")
-                address = advertised(node.settings.all())
+                address = advertised_address(node.settings.all())
                 # This file stays after a failure. The next start removes it if the server is not clustered.
-                keypair.save(node.directory, "cluster", node.own)
+                keypair.save(node.directory, "cluster", node.client_keypair)
                 await node.store.transact(
-                    lambda draft: rules.bootstrap(draft, node.member, name, address, node.own.certificate),
-                    author=author,
+                    lambda tx: member_db.bootstrap(tx, node.member, name, address, node.client_keypair.certificate),
+                    requestor=requestor,
                     request="PUT /1.0/cluster",
                     waits=True,
                 )
-                await self._endpoints.replace_own(keypair.make(), author, "PUT /1.0/cluster")
+                await self._endpoints.replace_member_keypair(keypair.generate(), requestor, "PUT /1.0/cluster")
 
         return self._node.operations.create(
-            kind="task", description="Creating bootstrap node", run=run, resources={"cluster": []}, author=author
+            kind="task", description="Creating bootstrap node", run=run, resources={"cluster": []}, requestor=requestor
         )
 
     # Joining: the cluster's side
 
-    async def accept(self, joiner: Joiner, certificate: bytes, check: Callable[[View], None]) -> Accepted:
+    async def accept(self, joiner: JoinPayload, certificate: bytes, check: Callable[[View], None]) -> JoinResponse:
         """Accept a joining server, adding its member record and its pool and network state in one transaction.
 
         Args:
@@ -106,13 +111,13 @@ class Membership:
         """
         node = self._node
         check_entities(joiner)
-        check_authority(joiner, node.authority)
+        check_authority(joiner, node.ca_certificate)
         check_certificate(certificate)
         await node.store.barrier()
-        await self._endpoints.part_keys()
+        await self._endpoints.separate_keys()
 
-        def rule(draft: Draft) -> Accepted:
-            check(draft)
+        def rule(tx: Tx) -> JoinResponse:
+            check(tx)
             wanted = Member(
                 proves_of=0 if joiner.proves else -1,
                 number=0,
@@ -123,19 +128,19 @@ class Membership:
                 level=joiner.level,
                 version=joiner.version,
             )
-            present = neighbours(rules.members(draft))
-            for earlier in rules.unfinished_joins(draft, wanted.fingerprint):
-                self.removals.forget_join(draft, earlier)
-            accepted = rules.accept(draft, wanted)
-            self._check_definitions(draft, joiner)
+            present = peer_infos(member_db.members(tx))
+            for earlier in member_db.unfinished_joins(tx, wanted.fingerprint):
+                self.removals.discard_join(tx, earlier)
+            accepted = member_db.accept(tx, wanted)
+            self._check_resources(tx, joiner)
             addresses = {key: value for key, value in joiner.addresses.items() if key in ADDRESS_KEYS}
-            change(draft, accepted.number, addresses, "", replace=False)
-            self._nouns.storage.add_member(draft, accepted.number, joiner)
-            self._nouns.networks.add_member(draft, accepted.number, joiner)
-            pair = rules.shown_pair(draft) or keypair.load(node.directory, "cluster")
+            change(tx, accepted.number, addresses, "", replace=False)
+            self._resources.storage.add_member(tx, accepted.number, joiner)
+            self._resources.networks.add_member(tx, accepted.number, joiner)
+            pair = member_db.cluster_keypair(tx) or keypair.load(node.directory, "cluster")
             assert pair is not None, "a cluster has a key pair"
             identity = node.log.identity
-            return Accepted(
+            return JoinResponse(
                 cluster=identity.cluster,
                 epoch=identity.epoch,
                 number=accepted.number,
@@ -144,19 +149,19 @@ class Membership:
                 members=present,
             )
 
-        return await node.store.transact(rule, author=f"certificate:{fingerprint_of(certificate)}", request="join")
+        return await node.store.transact(rule, requestor=f"certificate:{fingerprint_of(certificate)}", request="join")
 
-    def _check_definitions(self, draft: Draft, joiner: Joiner) -> None:
+    def _check_resources(self, tx: Tx, joiner: JoinPayload) -> None:
         if joiner.member_config:
             return
         pools = {one.name: (one.driver, one.config) for one in joiner.pools}
         networks = {one.name: ("", one.config) for one in joiner.networks}
-        check_same("storage pool", self._nouns.storage.definitions(draft), pools)
-        check_same("network", self._nouns.networks.definitions(draft), networks)
+        check_resources_match("storage pool", self._resources.storage.definitions(tx), pools)
+        check_resources_match("network", self._resources.networks.definitions(tx), networks)
 
     # Resynchronizing a member that lost its database
 
-    async def refetch(self, number: int, life: str | None) -> Refetching | str:
+    async def begin_resync(self, number: int, life: str | None) -> ResyncResponse | str:
         """Record that a member has lost its database, and return the parameters with which it resynchronizes.
 
         Args:
@@ -166,22 +171,22 @@ class Membership:
         node = self._node
         try:
             await node.store.transact(
-                lambda draft: rules.forget_vote(draft, number, life),
-                author=f"member:{number}",
+                lambda tx: member_db.demote_after_data_loss(tx, number, life),
+                requestor=f"member:{number}",
                 request="record lost database",
             )
         # NotFound would make it give up permanently, but it may have rejoined under another ID.
         except NotFound as error:
             raise Unavailable(f"{error}; try again") from error
-        except rules.OtherLife as present:
+        except member_db.IncarnationMismatch as present:
             return str(present)
         identity = msgspec.structs.replace(node.log.identity, member=number)
-        others = [one for one in rules.members(node.store.view()) if one.number != number]
-        return Refetching(identity, node.log.status().term, node.log.state.index, neighbours(others))
+        others = [one for one in member_db.members(node.store.view()) if one.number != number]
+        return ResyncResponse(identity, node.log.status().term, node.log.state.index, peer_infos(others))
 
     # Joining: this server's side
 
-    async def join(self, wanted: JoinRequest, author: str) -> Operation:
+    async def join(self, wanted: JoinRequest, requestor: str) -> Operation:
         """Validate a join request and start the join operation.
 
         Raises:
@@ -190,8 +195,8 @@ class Membership:
         node = self._node
         if not wanted.cluster_certificate:
             raise Invalid("No target cluster node certificate provided")
-        addresses = await self._own_addresses(wanted.address, author)
-        join = Join(node, self._sessions, self._endpoints, self._nouns, wanted, addresses)
+        addresses = await self._own_addresses(wanted.address, requestor)
+        join = Join(node, self._sessions, self._endpoints, self._resources, wanted, addresses)
 
         async def run(_operation: Operation) -> None:
             if self._join is not None:
@@ -200,17 +205,17 @@ class Membership:
             try:
                 async with node.locks.hold("cluster", "join"):
                     # It may have bootstrapped one while this waited for the lock.
-                    if rules.is_clustered(node.store.view()):
+                    if member_db.is_clustered(node.store.view()):
                         raise NodeError(_CLUSTERED)
                     await join.run()
             finally:
                 self._join = None
 
         return node.operations.create(
-            kind="task", description="Joining cluster", run=run, resources={"cluster": []}, author=author
+            kind="task", description="Joining cluster", run=run, resources={"cluster": []}, requestor=requestor
         )
 
-    async def _own_addresses(self, wanted: str, author: str) -> dict[str, str]:
+    async def _own_addresses(self, wanted: str, requestor: str) -> dict[str, str]:
         """Return this server's address settings for a join, first listening on the requested address if it is new.
 
         The requested address becomes `core.https_address` if that is unset, and `cluster.https_address` otherwise.
@@ -225,7 +230,9 @@ class Membership:
             if own:
                 raise Invalid(f"A different {CLUSTER_ADDRESS} is already set on this node")
             key = CLUSTER_ADDRESS if current else ADDRESS
-            await self._configuration.change({key: address}, replace=False, author=author, request="PUT /1.0/cluster")
+            await self._configuration.change(
+                {key: address}, replace=False, requestor=requestor, request="PUT /1.0/cluster"
+            )
         return node.settings.addresses()
 
     # Raft
@@ -247,15 +254,17 @@ class Membership:
         trust = self._node.trust
 
         async def serve(member: int) -> None:
-            await self._node.log.serve(Keyed(stream, partial(trust.has_given_up, member, peer.fingerprint)), member)
+            await self._node.log.serve(
+                RevocableStream(stream, partial(trust.is_key_revoked, member, peer.fingerprint)), member
+            )
 
         if peer.fingerprint and (number := trust.member_of(peer.fingerprint)):
             await serve(number)
-        elif peer.fingerprint and (number := trust.newcomer_of(peer.fingerprint)):
-            disowned = partial(trust.until_disowned, peer.fingerprint, number)
-            await unless(partial(serve, number), disowned)  # It may also turn out to be a former member.
+        elif peer.fingerprint and (number := trust.reported_member_of(peer.fingerprint)):
+            disowned = partial(trust.wait_until_unconfirmed, peer.fingerprint, number)
+            await run_until(partial(serve, number), disowned)  # It may also turn out to be a former member.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
-            await self._node.log.dismiss(stream, number)
+            await self._node.log.notify_removed(stream, number)
         else:
             logger.info(
                 "rejected Raft connection from a non-member", address=peer.address, fingerprint=peer.fingerprint

@@ -5,15 +5,15 @@ from typing import Any
 
 from lxdnode.node.cluster import health
 from lxdnode.node.images.images import Images
-from lxdnode.node.members import rules
-from lxdnode.node.members.members import program
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.members import daemon_version
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.node import Node
-from lxdnode.node.storage.storage import Storage
-from lxdnode.node.store.documents import View
-from lxdnode.node.store.levels import outdated
-from lxdnode.node.wire import keypair
-from lxdnode.raft.lateness import BOUNDS
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.schema_version import outdated_message
+from lxdnode.node.store.tables import View
+from lxdnode.node.tls import keypair
+from lxdnode.raft.loop_lag import BOUNDS
 
 
 async def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
@@ -21,7 +21,7 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
     view, status = node.store.view(), node.log.status()
     voters = status.members.voters
     return {
-        "leader": rules.name_of(view, status.leader) if status.leader else "",
+        "leader": member_db.name_of(view, status.leader) if status.leader else "",
         "store": {
             "term": status.term,
             "applied": status.applied,
@@ -29,29 +29,29 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
             "disk_full": status.disk_full,
             "level": view.state.level,
         },
-        "outdated": outdated(view, status.needs_level) if status.needs_level else "",
-        "excluded": node.store.excluded,
+        "outdated": outdated_message(view, status.needs_level) if status.needs_level else "",
+        "excluded": node.store.exclusion_reason,
         "wrong_clocks": {
-            rules.name_of(view, one): words for one, words in health.wrong_clocks(node.log.skews()).items()
+            member_db.name_of(view, one): words for one, words in health.skewed_clocks(node.log.skews()).items()
         },
-        "certificate": keypair.validity(node.shown.certificate),
+        "certificate": keypair.validity(node.server_keypair.certificate),
         "raft": {
-            "voters": [rules.name_of(view, number) for number in voters],
-            "learners": [rules.name_of(view, number) for number in status.members.learners],
+            "voters": [member_db.name_of(view, number) for number in voters],
+            "learners": [member_db.name_of(view, number) for number in status.members.learners],
             "may_fail": max(len(node.members.reachable() & set(voters)) - status.members.quorum, 0),
         },
-        "missing": [rules.name_of(view, number) for number in status.missing],
+        "missing": [member_db.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),
         **await _pools(storage, view),
-        "unknown_images": images.unknown(view),
-        "lateness": {"bounds": BOUNDS, "counts": node.log.lateness.counts},
+        "unknown_images": images.orphan_paths(view),
+        "lateness": {"bounds": BOUNDS, "counts": node.log.loop_lag.counts},
     }
 
 
 async def _pools(storage: Storage, view: View) -> dict[str, list[str]]:
-    warnings, unknown = storage.fullness.warnings(), []
+    warnings, unknown = storage.usage_monitor.warnings(), []
     try:
-        unknown = await storage.unknown_paths(view)
+        unknown = await storage.orphan_paths(view)
     except OSError as error:  # The rest of the status matters most when a disk is failing.
         warnings.append(f"A storage pool cannot be read, so orphaned volumes are not listed: {error}")
     return {"full_pools": warnings, "unknown": unknown}
@@ -65,7 +65,7 @@ def _members(node: Node, applied: int) -> Iterator[dict[str, Any]]:
                 "name": member.name,
                 "role": node.members.role(member),
                 "phase": member.phase,
-                "version": program(member, reports).version,
+                "version": daemon_version(member, reports).version,
                 "heartbeat_age": round(ages.get(member.number, -1.0), 1),
                 "clock_skew": round(skews[member.number], 3) if member.number in skews else None,
                 "certificate": keypair.validity(member.certificate),

@@ -5,32 +5,32 @@ import trio
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.node import Node
-from lxdnode.node.store.documents import View
-from lxdnode.node.store.levels import common_level, raise_level
-from lxdnode.raft.log import Log
+from lxdnode.node.state import Node
+from lxdnode.node.store.schema_version import common_schema_version, raise_schema_version
+from lxdnode.node.store.tables import View
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
-_AGAIN = 0.5
+_RETRY_INTERVAL = 0.5
 """Seconds to wait after a failed attempt."""
 
 
-async def keep(node: Node, own: Log) -> None:
+async def run(node: Node, raft: RaftNode) -> None:
     """Raise the cluster schema version whenever possible while this member is the leader, until cancelled."""
-    async with own.watch(MEMBERS.name) as changes:
+    async with raft.watch(MEMBERS.name) as changes:
         while True:
-            await own.leading()
-            if common_level(View(own.state)) <= own.state.level:
+            await raft.wait_until_leader()
+            if common_schema_version(View(raft.state)) <= raft.state.level:
                 await anext(changes)
                 continue
             try:
-                await node.store.transact(raise_level, author="leader", request="raise schema version")
+                await node.store.transact(raise_schema_version, requestor="leader", request="raise schema version")
             except NodeError as error:
                 # Leadership or quorum was lost. The next leader continues.
                 logger.info("failed to raise the cluster schema version", error=str(error))
-                await trio.sleep(_AGAIN)
+                await trio.sleep(_RETRY_INTERVAL)
             else:
                 logger.info(
-                    "raised the cluster schema version: older members must now be upgraded", level=own.state.level
+                    "raised the cluster schema version: older members must now be upgraded", level=raft.state.level
                 )

@@ -14,17 +14,17 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.storage.records import Volume, names_of
-from lxdnode.node.store.documents import NAMES, RECEIPTS, Name, View, names_group
-from lxdnode.raft import archive
-from lxdnode.raft.archive import Archived, Chunk
-from lxdnode.raft.disk import Disk
-from lxdnode.raft.transaction import Put, Transaction
+from lxdnode.node.storage.records import Volume, name_index
+from lxdnode.node.store.tables import COMMIT_MARKERS, NAMES, Name, View, names_group
+from lxdnode.raft.fsm.transaction import Put, Transaction
+from lxdnode.raft.history import files as history_files
+from lxdnode.raft.history.files import Chunk, HistoryEntry
+from lxdnode.raft.storage.disk import Disk
 
 HIDDEN = "(hidden)"
-LARGE = 16 * 1024
+MAX_SHOWN_BYTES = 16 * 1024
 """For records larger than this many bytes, the history shows only the size."""
-MOST = 1000
+MAX_ENTRIES = 1000
 """Maximum number of history entries in one response."""
 _DIGITS = 18
 _NAME_KINDS = {
@@ -39,7 +39,7 @@ _NAME_KINDS = {
 """The kind of name (see `View.find`) by the pattern of an object's URL below /1.0."""
 
 
-class Alteration(msgspec.Struct, frozen=True):
+class RecordChange(msgspec.Struct, frozen=True):
     """Old and new value of the record `table/group/name`. A value is null if the record did not exist."""
 
     key: str
@@ -60,11 +60,11 @@ class Entry(msgspec.Struct, frozen=True):
     author: str
     member: int
     request: str
-    changes: list[Alteration]
+    changes: list[RecordChange]
     events: list[dict[str, Any]]
 
 
-class Found(msgspec.Struct, frozen=True):
+class QueryResult(msgspec.Struct, frozen=True):
     """Result of a history query: entries in log order, and the index ranges (start, end] missing on this member."""
 
     entries: list[Entry]
@@ -72,7 +72,7 @@ class Found(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class Question:
+class HistoryQuery:
     """Filter for a history query.
 
     Attributes:
@@ -90,14 +90,14 @@ class Question:
     until_at: float = float("inf")
     object: str = ""
     author: str = ""
-    limit: int = MOST
+    limit: int = MAX_ENTRIES
     forward: bool = False
     ids: frozenset[str] = frozenset()
     names: frozenset[tuple[str, str, str]] = frozenset()
     """The keys (table, group, name) of the records that map the object's name to its ID."""
 
 
-def ask(values: Mapping[str, str], view: View) -> Question:
+def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
     """Parse the URL parameters of a history query.
 
     The parameters are `since` and `until` (log index or time), `object` (URL, table/group/name or ID), `author` and
@@ -106,14 +106,14 @@ def ask(values: Mapping[str, str], view: View) -> Question:
     Raises:
         Invalid: A parameter is malformed.
     """
-    since, since_at = _moment("since", values.get("since", ""))
-    until, until_at = _moment("until", values.get("until", ""))
+    since, since_at = _parse_bound("since", values.get("since", ""))
+    until, until_at = _parse_bound("until", values.get("until", ""))
     object = _canonical(values.get("object", "").rstrip("/"))
     names = _names_of(object, view)
-    limit = values.get("limit", "") or str(MOST)
-    if not limit.isdecimal() or not 0 < int(limit) <= MOST:
-        raise Invalid(f"limit '{limit}' is not a number from 1 to {MOST}")
-    return Question(
+    limit = values.get("limit", "") or str(MAX_ENTRIES)
+    if not limit.isdecimal() or not 0 < int(limit) <= MAX_ENTRIES:
+        raise Invalid(f"limit '{limit}' is not a number from 1 to {MAX_ENTRIES}")
+    return HistoryQuery(
         since or 0,
         until,
         0.0 if since_at is None else since_at,
@@ -127,7 +127,7 @@ def ask(values: Mapping[str, str], view: View) -> Question:
     )
 
 
-def _moment(name: str, text: str) -> tuple[int | None, float | None]:
+def _parse_bound(name: str, text: str) -> tuple[int | None, float | None]:
     """Parse a log index or an ISO 8601 time (UTC by default) into (index, None) or (None, Unix time)."""
     if not text:
         return None, None
@@ -140,68 +140,68 @@ def _moment(name: str, text: str) -> tuple[int | None, float | None]:
     return None, (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
 
 
-def find(disk: Disk, question: Question, more: Sequence[list[Chunk]] = ()) -> Found:
+def find(disk: Disk, query: HistoryQuery, more: Sequence[list[Chunk]] = ()) -> QueryResult:
     """Run a history query against the history files on `disk`, followed by the newer chunks in `more`."""
     seen: list[Chunk] = []
-    former = _former_ids(chain(archive.forwards(disk, question.since), more), question.names)
-    question = replace(question, ids=question.ids | former)
+    former = _former_ids(chain(history_files.read_oldest_first(disk, query.since), more), query.names)
+    query = replace(query, ids=query.ids | former)
 
     def looked_at(segments: Iterable[list[Chunk]]) -> Iterator[list[Chunk]]:
         for chunks in segments:
             seen.extend(msgspec.structs.replace(chunk, entries=()) for chunk in chunks)
             yield chunks
 
-    if question.forward:
-        rows = _first(looked_at(chain(archive.forwards(disk, question.since), more)), question)
-        begin = max(question.since, archive.BEGINNING)
+    if query.forward:
+        rows = _first(looked_at(chain(history_files.read_oldest_first(disk, query.since), more)), query)
+        begin = max(query.since, history_files.FIRST_LOG_INDEX)
     else:
-        rows = _last(looked_at(chain(more, archive.backwards(disk))), question)
-        begin = rows[0].index if rows else archive.BEGINNING
+        rows = _last(looked_at(chain(more, history_files.read_newest_first(disk))), query)
+        begin = rows[0].index if rows else history_files.FIRST_LOG_INDEX
     end = rows[-1].index if rows else max((chunk.index for chunk in seen), default=begin)
     seen.sort(key=lambda chunk: chunk.after)
-    gaps = [(begin, seen[0].after)] if seen and question.forward else []
+    gaps = [(begin, seen[0].after)] if seen and query.forward else []
     gaps += [(one.index, other.after) for one, other in pairwise(seen)]
-    return Found(rows, [(max(a, begin), b) for a, b in gaps if a < b and b > begin and a < end])
+    return QueryResult(rows, [(max(a, begin), b) for a, b in gaps if a < b and b > begin and a < end])
 
 
-def _first(segments: Iterable[list[Chunk]], question: Question) -> list[Entry]:
+def _first(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
     """Return the oldest matching history entries. `segments` must be ordered oldest first."""
     found: list[Entry] = []
     for chunks in segments:
-        for one in _candidates(chunks, question):
-            found += _rows(one, question)
-            if len(found) >= question.limit:
+        for one in _candidates(chunks, query):
+            found += _rows(one, query)
+            if len(found) >= query.limit:
                 return found
     return found
 
 
-def _last(segments: Iterable[list[Chunk]], question: Question) -> list[Entry]:
+def _last(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
     """Return the newest matching history entries in chronological order. `segments` must be ordered newest first."""
     found = deque[Entry]()
     for chunks in segments:
-        for one in reversed(list(_candidates(chunks, question))):
-            found.extendleft(reversed(_rows(one, question)))
-            if len(found) >= question.limit:
-                return list(found)[-question.limit :]
+        for one in reversed(list(_candidates(chunks, query))):
+            found.extendleft(reversed(_rows(one, query)))
+            if len(found) >= query.limit:
+                return list(found)[-query.limit :]
     return list(found)
 
 
-def _candidates(chunks: Iterable[Chunk], question: Question) -> Iterator[Archived]:
+def _candidates(chunks: Iterable[Chunk], query: HistoryQuery) -> Iterator[HistoryEntry]:
     for chunk in chunks:
-        if chunk.at < question.since_at:
+        if chunk.at < query.since_at:
             continue
         for one in chunk.entries:
-            if one.index > question.since and (question.until is None or one.index <= question.until):
+            if one.index > query.since and (query.until is None or one.index <= query.until):
                 yield one
 
 
-def _rows(one: Archived, question: Question) -> list[Entry]:
+def _rows(one: HistoryEntry, query: HistoryQuery) -> list[Entry]:
     return [
         render(one.index, place, transaction, before)
         for place, (transaction, before) in enumerate(one.transactions())
-        if question.since_at <= transaction.at <= question.until_at
-        and question.author in ("", transaction.author)
-        and (not question.object or _concerns(transaction, question))
+        if query.since_at <= transaction.at <= query.until_at
+        and query.author in ("", transaction.author)
+        and (not query.object or _concerns(transaction, query))
     ]
 
 
@@ -226,13 +226,13 @@ def _former_ids(segments: Iterable[list[Chunk]], names: frozenset[tuple[str, str
     )
 
 
-def _concerns(transaction: Transaction, question: Question) -> bool:
-    object, ids = question.object, question.ids
+def _concerns(transaction: Transaction, query: HistoryQuery) -> bool:
+    object, ids = query.object, query.ids
     for write in transaction.writes:
         # Snapshots and backups are grouped by the ID of their container, and volumes by that of their pool.
         if write.name in ids or write.group in ids or object in (_key(write), write.name):
             return True
-        if (write.table, write.group, write.name) in question.names:
+        if (write.table, write.group, write.name) in query.names:
             return True
     paths = [transaction.request.partition(" ")[2], *(event.source for event in transaction.events)]
     return object.startswith("/") and any(f"{_canonical(path)}/".startswith(f"{object}/") for path in paths)
@@ -251,7 +251,7 @@ def _names_of(url: str, view: View) -> set[tuple[str, str]]:
     match = re.fullmatch("/1.0/storage-pools/([^/]+)/volumes/custom/([^/]+)", url)
     if match and (pool := view.find("pool", match[1])):  # Each member can have a volume of this name.
         volumes = (Volume(name=match[2], member=member.number, kind="custom") for _, member in view.all(MEMBERS))
-        return {(names_of(pool, volume), volume.name) for volume in volumes}
+        return {(name_index(pool, volume), volume.name) for volume in volumes}
     return set()
 
 
@@ -269,24 +269,28 @@ def render(index: int, place: int, transaction: Transaction, before: Iterable[by
         transaction.member,
         transaction.request,
         [
-            Alteration(_key(write), _shown(write, old), _shown(write, write.value if isinstance(write, Put) else None))
+            RecordChange(
+                _key(write),
+                _display_value(write, old),
+                _display_value(write, write.value if isinstance(write, Put) else None),
+            )
             for write, old in zip(transaction.writes, before, strict=True)
-            if write.table != RECEIPTS.name
+            if write.table != COMMIT_MARKERS.name
         ],
         [{"action": one.action, "source": one.source, "context": one.context} for one in transaction.events],
     )
 
 
-def _shown(write: Any, value: bytes | None) -> Any:
+def _display_value(write: Any, value: bytes | None) -> Any:
     """Return a record's value for display: redacted, or just its size if it is large."""
     if value is None:
         return None
-    if len(value) > LARGE:
+    if len(value) > MAX_SHOWN_BYTES:
         return f"({len(value)} bytes)"
-    return readable(write.table, write.name, value)
+    return decode_redacted(write.table, write.name, value)
 
 
-def readable(table: str, name: str, value: bytes) -> Any:
+def decode_redacted(table: str, name: str, value: bytes) -> Any:
     """Decode a stored record, redacting secret settings and the cluster's private key."""
     if table == SETTINGS.name and name in SECRETS:
         return HIDDEN

@@ -26,8 +26,10 @@ _SUFFIX = {"metadata": "", "rootfs": ".rootfs"}
 
 
 @dataclass(frozen=True)
-class Files:
-    """The paths of an image: `image` is the unified file or the metadata file, and `rootfs` is set for a split image."""
+class ImageFiles:
+    """The paths of an image: `image` is the unified file or the metadata file, and `rootfs` is set for a
+    split image.
+    """
 
     image: Path
     rootfs: Path | None = None
@@ -38,12 +40,12 @@ class Files:
         return self.image.stat().st_size + (self.rootfs.stat().st_size if self.rootfs else 0)
 
 
-def files_of(directory: Path, fingerprint: str) -> Files | None:
+def files_of(directory: Path, fingerprint: str) -> ImageFiles | None:
     """Return the paths of an image in `directory`, or None if the image is not there."""
     image, rootfs = (directory / f"{fingerprint}{_SUFFIX[part]}" for part in PARTS)
     if not image.exists():
         return None
-    return Files(image, rootfs if rootfs.exists() else None)
+    return ImageFiles(image, rootfs if rootfs.exists() else None)
 
 
 def remove(directory: Path, fingerprint: str) -> None:
@@ -52,7 +54,7 @@ def remove(directory: Path, fingerprint: str) -> None:
         (directory / f"{fingerprint}{_SUFFIX[part]}").unlink(missing_ok=True)
 
 
-class Incoming:
+class IncomingImage:
     """Temporary files for an image that is being received.
 
     Call `write` for each chunk in the order of the parts, then `finish` and `publish`. A worker thread hashes and
@@ -60,20 +62,20 @@ class Incoming:
     Between those two blocks, the files wait for the import operation.
     """
 
-    def __init__(self, directory: Path, *, leaves_room: bool = False) -> None:
+    def __init__(self, directory: Path, *, limit_size: bool = False) -> None:
         """Prepare to receive an image in `directory`.
 
         Args:
-            leaves_room: Fail if the image would take more than half of the free space. A remote server can send any
+            limit_size: Fail if the image would take more than half of the free space. A remote server can send any
                 amount, even unprompted during an auto-update, and the database and containers share the disk.
         """
         self._directory = directory
-        self._leaves_room = leaves_room
+        self._limit_size = limit_size
         self._size = 0
         self._stem = f".incoming-{uuid.uuid4()}"
         self._hash = hashlib.sha256()
         self._open: dict[str, int] = {}
-        self._waiting = bytearray()
+        self._buffer = bytearray()
         self._part = PARTS[0]
         directory.mkdir(mode=0o700, exist_ok=True)
 
@@ -83,9 +85,9 @@ class Incoming:
         return self._hash.hexdigest()
 
     @property
-    def files(self) -> Files:
+    def files(self) -> ImageFiles:
         """The temporary paths of the parts, valid until they are published."""
-        return Files(self._path("metadata"), self._path("rootfs") if "rootfs" in self._open else None)
+        return ImageFiles(self._path("metadata"), self._path("rootfs") if "rootfs" in self._open else None)
 
     def _path(self, part: str) -> Path:
         return self._directory / f"{self._stem}{_SUFFIX[part]}"
@@ -120,11 +122,11 @@ class Incoming:
         if part != self._part:
             await self._flush()
             self._part = part
-        self._waiting += chunk
-        if len(self._waiting) >= _BLOCK:
+        self._buffer += chunk
+        if len(self._buffer) >= _BLOCK:
             await self._flush()
 
-    async def finish(self) -> Files:
+    async def finish(self) -> ImageFiles:
         """Flush all received data to disk, and return the temporary paths."""
         await self._flush()
         for descriptor in self._open.values():
@@ -132,7 +134,7 @@ class Incoming:
         return self.files
 
     async def _flush(self) -> None:
-        block, self._waiting = self._waiting, bytearray()
+        block, self._buffer = self._buffer, bytearray()
         try:
             await trio.to_thread.run_sync(self._write, self._part, block)
         except OSError as error:
@@ -144,7 +146,7 @@ class Incoming:
             self._open[part] = os.open(self._path(part), flags, 0o644)
         self._hash.update(block)
         self._size += len(block)
-        if self._leaves_room and self._size > shutil.disk_usage(self._directory).free:
+        if self._limit_size and self._size > shutil.disk_usage(self._directory).free:
             raise OSError(errno.ENOSPC, "it would use more than half of the free disk space")
         left = memoryview(block)
         while left:
@@ -155,7 +157,7 @@ class Incoming:
         if expected and self.fingerprint != expected:
             raise NodeError(f"fingerprints don't match, got {self.fingerprint} expected {expected}")
 
-    def publish(self) -> Files:
+    def publish(self) -> ImageFiles:
         """Rename the received files to their final names.
 
         The rootfs is renamed first, because the metadata file marks the image as present.
@@ -169,7 +171,7 @@ class Incoming:
         return found
 
 
-def sweep(directory: Path) -> None:
+def remove_partial(directory: Path) -> None:
     """Remove partly received images left by a previous daemon process."""
     for path in directory.glob(".incoming-*"):
         path.unlink()

@@ -10,29 +10,29 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.undo import Undo
-from lxdnode.node.durable import left_work
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
-from lxdnode.node.images import rules
-from lxdnode.node.images.description import check_whole, describe
-from lxdnode.node.images.files import PARTS, Files, Incoming, files_of, remove, sweep
+from lxdnode.node.images import db
+from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
+from lxdnode.node.images.metadata import check_file_boundary, describe
 from lxdnode.node.images.records import IMAGES, Image
-from lxdnode.node.node import Node
+from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.reconcile.loop import Reconciler
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _INTENTS = "images"
 
 
-class Intent(msgspec.Struct):
+class ImageIntent(msgspec.Struct):
     """Intent record, keyed by fingerprint, for image files that have their final names but no database record yet."""
 
 
 @dataclass(frozen=True)
-class Upload:
+class UploadOptions:
     """Client options for an image upload.
 
     Attributes:
@@ -54,42 +54,42 @@ class Images:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._fetching: dict[str, trio.Event] = {}
-        sweep(self.directory)
+        remove_partial(self.directory)
 
-    async def finish(self) -> None:
+    async def recover(self) -> None:
         """Remove image files that a previous daemon process stored but never recorded in the database.
 
         The database must be up to date. A member without quorum does not know how much of its log is committed.
         """
-        for fingerprint, _intent in list(self._node.notes.all(_INTENTS, Intent)):
+        for fingerprint, _intent in list(self._node.local_state.all(_INTENTS, ImageIntent)):
             async with self.lock(fingerprint, "clean"):
-                with left_work(image=fingerprint):
-                    if self.here(fingerprint) is None:
+                with log_recovery_errors(image=fingerprint):
+                    if self.local_files(fingerprint) is None:
                         remove(self.directory, fingerprint)
-                    self._node.notes.delete(_INTENTS, fingerprint)
+                    self._node.local_state.delete(_INTENTS, fingerprint)
 
     # Cluster membership changes
 
     def fingerprints(self, view: View) -> list[str]:
         """Return the sorted fingerprints of all images in the cluster."""
-        return [fingerprint for fingerprint, _image in rules.all_images(view)]
+        return [fingerprint for fingerprint, _image in db.all_images(view)]
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed has the only copy of any image."""
-        if held := [one for one in self.fingerprints(view) if rules.holders(view, one) == [number]]:
+        if held := [one for one in self.fingerprints(view) if db.member_ids(view, one) == [number]]:
             raise NodeError(f"node still has the following images: {', '.join(held)}")
 
-    def remove_member(self, draft: Draft, number: int) -> None:
+    def remove_member(self, tx: Tx, number: int) -> None:
         """Delete a removed member's image placements, and the images of which it had the only copy."""
-        for fingerprint, _image in list(draft.all(IMAGES)):
-            rules.lose(draft, fingerprint, number)
+        for fingerprint, _image in list(tx.all(IMAGES)):
+            db.drop_removed_member(tx, fingerprint, number)
 
-    def unknown(self, view: View) -> list[str]:
+    def orphan_paths(self, view: View) -> list[str]:
         """Return the paths of the image files on this host that have no placement record."""
         if not self.directory.is_dir():
             return []
         paths = [path for path in self.directory.iterdir() if not path.name.startswith(".")]
-        known = {fp for fp, _image in view.all(IMAGES) if self._node.member in rules.holders(view, fp)}
+        known = {fp for fp, _image in view.all(IMAGES) if self._node.member in db.member_ids(view, fp)}
         return sorted(str(path) for path in paths if path.name.partition(".")[0] not in known)
 
     # Import
@@ -99,29 +99,29 @@ class Images:
         """Directory that holds the image files."""
         return self._node.directory / "images"
 
-    def incoming(self, *, leaves_room: bool = False) -> Incoming:
-        """Return temporary files for receiving an image. Set `leaves_room` to limit the size of a remote download."""
-        return Incoming(self.directory, leaves_room=leaves_room)
+    def incoming(self, *, limit_size: bool = False) -> IncomingImage:
+        """Return temporary files for receiving an image. Set `limit_size` to limit the size of a remote download."""
+        return IncomingImage(self.directory, limit_size=limit_size)
 
-    async def take(self, incoming: Incoming, wanted: Upload, author: str) -> tuple[str, int]:
+    async def import_upload(self, incoming: IncomingImage, options: UploadOptions, requestor: str) -> tuple[str, int]:
         """Validate a received upload, add it as an image, and return (fingerprint, size).
 
         Raises:
             NodeError: The image is invalid or already exists. Messages match LXD's.
         """
         files = await incoming.finish()
-        incoming.check(wanted.expected)
+        incoming.check(options.expected)
         fingerprint, image = incoming.fingerprint, await describe(files)
-        if wanted.expected or files.rootfs:  # The uploader may have split it differently than its author.
+        if options.expected or files.rootfs:  # The uploader may have split it differently than its author.
             with interruptible():
-                await check_whole(files)
+                await check_file_boundary(files)
         point_of_no_return()
-        created_at, expires_at = wanted.times or (image.created_at, image.expires_at)
+        created_at, expires_at = options.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(
             image,
-            filename=wanted.filename,
-            public=wanted.public,
-            properties={**image.properties, **wanted.properties},
+            filename=options.filename,
+            public=options.public,
+            properties={**image.properties, **options.properties},
             created_at=created_at,
             expires_at=expires_at,
         )
@@ -129,37 +129,37 @@ class Images:
             known = self._node.store.view().get(IMAGES, fingerprint)
             if known is not None and known.phase == "created":
                 raise NodeError("Image with same fingerprint already exists")
-            if not await self.publish(incoming, image, author):
+            if not await self.publish(incoming, image, requestor):
                 raise NodeError("Image with same fingerprint already exists")
-        await self._name(fingerprint, wanted.aliases, author)
+        await self._add_aliases(fingerprint, options.aliases, requestor)
         return fingerprint, image.size
 
     async def amend(
-        self, fingerprint: str, author: str, *, aliases: Sequence[tuple[str, str]], **asked: Unpack[rules.Amendment]
+        self, fingerprint: str, requestor: str, *, aliases: Sequence[tuple[str, str]], **asked: Unpack[db.Amendment]
     ) -> int:
         """Apply the options and (name, description) aliases of a copy request to an image, and return its size.
 
         If an alias is already in use, this fails but the image is kept.
         """
-        await self._write(
-            author, f"amend image {fingerprint[:12]}", lambda draft: rules.amend(draft, fingerprint, **asked)
+        await self._transact(
+            requestor, f"amend image {fingerprint[:12]}", lambda tx: db.amend(tx, fingerprint, **asked)
         )
-        await self._name(fingerprint, aliases, author)
-        return rules.find(self._node.store.view(), fingerprint)[1].size
+        await self._add_aliases(fingerprint, aliases, requestor)
+        return db.find(self._node.store.view(), fingerprint)[1].size
 
-    async def _name(self, fingerprint: str, aliases: Sequence[tuple[str, str]], author: str) -> None:
+    async def _add_aliases(self, fingerprint: str, aliases: Sequence[tuple[str, str]], requestor: str) -> None:
         if aliases:
-            await self._write(
-                author,
+            await self._transact(
+                requestor,
                 f"add aliases to image {fingerprint[:12]}",
-                lambda draft: rules.create_aliases(draft, fingerprint, aliases),
+                lambda tx: db.create_aliases(tx, fingerprint, aliases),
             )
 
-    def lock(self, fingerprint: str, what: str) -> AbstractAsyncContextManager[None]:
+    def lock(self, fingerprint: str, action: str) -> AbstractAsyncContextManager[None]:
         """Return the lock for adding or removing an image's files on this member."""
-        return self._node.locks.hold(f"image:{fingerprint}", what)
+        return self._node.locks.hold(f"image:{fingerprint}", action)
 
-    async def publish(self, incoming: Incoming, image: Image, author: str) -> bool:
+    async def publish(self, incoming: IncomingImage, image: Image, requestor: str) -> bool:
         """Add a completely received image to the cluster. Return False if another member added it first.
 
         The caller must hold the image's lock. The files are renamed before the record is written, so a visible record
@@ -167,33 +167,33 @@ class Images:
         remove the files once the lock is released.
         """
         fingerprint, member = incoming.fingerprint, self._node.member
-        rules.check_size(image)
-        self._name_files(incoming)
+        db.check_size(image)
+        self._publish_files(incoming)
         is_new = True
         try:
-            await self._write(
-                author,
+            await self._transact(
+                requestor,
                 f"import image {fingerprint[:12]}",
-                lambda draft: rules.add(draft, fingerprint, image, member),
-                Undo(),
+                lambda tx: db.add(tx, fingerprint, image, member),
+                Rollback(),
             )
         except AlreadyExists:
             # Still record that this member has the files too.
-            await self._write(
-                author, f"import image {fingerprint[:12]}", lambda draft: rules.place(draft, fingerprint, member)
+            await self._transact(
+                requestor, f"import image {fingerprint[:12]}", lambda tx: db.add_placement(tx, fingerprint, member)
             )
             is_new = False
-        self._node.notes.delete(_INTENTS, fingerprint)
+        self._node.local_state.delete(_INTENTS, fingerprint)
         return is_new
 
-    def _name_files(self, incoming: Incoming) -> Files:
+    def _publish_files(self, incoming: IncomingImage) -> ImageFiles:
         """Rename received files to their final names, with an intent record that stays until their placement is
         recorded.
         """
-        self._node.notes.put(_INTENTS, incoming.fingerprint, Intent())
+        self._node.local_state.put(_INTENTS, incoming.fingerprint, ImageIntent())
         return incoming.publish()
 
-    async def provide(self, fingerprint: str) -> Files:
+    async def ensure_local(self, fingerprint: str) -> ImageFiles:
         """Return an image's local files, first fetching them from another member if necessary.
 
         Concurrent callers share one fetch.
@@ -203,7 +203,7 @@ class Images:
             NodeError: No member that has the image is reachable.
         """
         while True:
-            if found := self.here(fingerprint):
+            if found := self.local_files(fingerprint):
                 return found
             if fingerprint not in self._fetching:
                 break
@@ -211,23 +211,23 @@ class Images:
         fetched = self._fetching[fingerprint] = trio.Event()
         try:
             async with self.lock(fingerprint, "fetch"):
-                return self.here(fingerprint) or await self._fetch(fingerprint)
+                return self.local_files(fingerprint) or await self._fetch(fingerprint)
         finally:
             del self._fetching[fingerprint]
             fetched.set()
 
-    def here(self, fingerprint: str) -> Files | None:
+    def local_files(self, fingerprint: str) -> ImageFiles | None:
         """Return an image's local files if this member has a placement record for it, otherwise None.
 
         Files without a placement may be in the process of being removed.
         """
-        if self._node.member in rules.holders(self._node.store.view(), fingerprint):
+        if self._node.member in db.member_ids(self._node.store.view(), fingerprint):
             return files_of(self.directory, fingerprint)
         return None
 
-    async def _fetch(self, fingerprint: str) -> Files:
+    async def _fetch(self, fingerprint: str) -> ImageFiles:
         view = self._node.store.view()
-        _fingerprint, image = rules.find(view, fingerprint)
+        _fingerprint, image = db.find(view, fingerprint)
         parts = PARTS if image.split else PARTS[:1]
         failures = []
         for holder in self._sources(fingerprint):
@@ -237,7 +237,7 @@ class Images:
                         await self._copy(holder, fingerprint, part, incoming)
                     await incoming.finish()
                     incoming.check(fingerprint)
-                    found = self._name_files(incoming)
+                    found = self._publish_files(incoming)
                 break
             except NodeError as error:
                 logger.warning(
@@ -246,40 +246,40 @@ class Images:
                 failures.append(str(error))
         else:
             raise NodeError("; ".join(["image not available on any online node", *failures]))
-        await self._write(
+        await self._transact(
             f"member:{self._node.member}",
             "fetch image",
-            lambda draft: rules.place(draft, fingerprint, self._node.member),
+            lambda tx: db.add_placement(tx, fingerprint, self._node.member),
         )
-        self._node.notes.delete(_INTENTS, fingerprint)
+        self._node.local_state.delete(_INTENTS, fingerprint)
         return found
 
     def _sources(self, fingerprint: str) -> list[int]:
         """Return the IDs of the other members that have an image, most recently heard from first."""
         ages = self._node.log.liveness()
-        holders = rules.holders(self._node.store.view(), fingerprint)
+        holders = db.member_ids(self._node.store.view(), fingerprint)
         others = [number for number in holders if number != self._node.member]
         return sorted(others, key=lambda number: ages.get(number, float("inf")))
 
-    def holder(self, fingerprint: str) -> int | None:
+    def best_source(self, fingerprint: str) -> int | None:
         """Return the ID of the best other member from which to fetch an image, or None if no other member has it."""
         return next(iter(self._sources(fingerprint)), None)
 
-    def admits(self, url: str, secret: str) -> bool:
+    def redeem_secret(self, url: str, secret: str) -> bool:
         """Return whether a secret issued by this member grants access to an image, and consume its token.
 
         The secret stays valid for a few more seconds, so that a client can fetch both the image's metadata and its
         files.
         """
         for token in self._node.operations.all():
-            is_meant = token.kind == "token" and url in (token.resources or {}).get("images", [])
-            if is_meant and token.has_secret(secret):
+            is_match = token.kind == "token" and url in (token.resources or {}).get("images", [])
+            if is_match and token.has_secret(secret):
                 if not token.is_final:
                     token.cancel()
                 return True
         return False
 
-    async def _copy(self, holder: int, fingerprint: str, part: str, incoming: Incoming) -> None:
+    async def _copy(self, holder: int, fingerprint: str, part: str, incoming: IncomingImage) -> None:
         path = f"/internal/images/{fingerprint}/{part}"
         async with self._node.peers.exchange(holder, "GET", path) as exchange:
             if exchange.status != 200:
@@ -287,36 +287,34 @@ class Images:
             async for chunk in exchange.chunks():
                 await incoming.write(part, chunk)
 
-    async def delete(self, fingerprint: str, author: str) -> None:
+    async def delete(self, fingerprint: str, requestor: str) -> None:
         """Delete an image and this member's files. Other members remove their files asynchronously.
 
         Raises:
             NotFound: The image does not exist.
         """
-        found = await self._write(
-            author, f"delete image {fingerprint[:12]}", lambda draft: rules.condemn(draft, fingerprint)
+        found = await self._transact(
+            requestor, f"delete image {fingerprint[:12]}", lambda tx: db.mark_deleting(tx, fingerprint)
         )
         await self.reconcile(found)
 
-    async def supersede(self, old: str, new: str, auto_update: bool, author: str) -> None:
+    async def supersede(self, old: str, new: str, auto_update: bool, requestor: str) -> None:
         """Replace an image with a newer one, which takes over its aliases, and delete the old one."""
-        await self._write(
-            author, f"update image {old[:12]}", lambda draft: rules.supersede(draft, old, new, auto_update)
-        )
+        await self._transact(requestor, f"update image {old[:12]}", lambda tx: db.supersede(tx, old, new, auto_update))
         await self.reconcile(old)
 
-    async def note_use(self, fingerprint: str) -> None:
+    async def record_use(self, fingerprint: str) -> None:
         """Update an image's last-used time after a container was created from it."""
-        if rules.is_use_noted(self._node.store.view(), fingerprint):
+        if db.is_use_recent(self._node.store.view(), fingerprint):
             return  # Even a transaction without writes would contact the other members.
-        await self._write(
+        await self._transact(
             f"member:{self._node.member}",
             f"use image {fingerprint[:12]}",
-            lambda draft: rules.note_use(draft, fingerprint),
+            lambda tx: db.record_use(tx, fingerprint),
         )
 
-    async def _write(self, author: str, request: str, rule: Callable[[Draft], T], undo: Undo | None = None) -> T:
-        return await self._node.store.transact(rule, author=author, request=request, undo=undo)
+    async def _transact(self, requestor: str, request: str, rule: Callable[[Tx], T], undo: Rollback | None = None) -> T:
+        return await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo)
 
     # Removing the files of deleted images
 
@@ -332,16 +330,16 @@ class Images:
         if not self._is_deleted(fingerprint):
             return
         # A stale database may not show that the previous daemon process imported it again.
-        await self._node.until_ready()
+        await self._node.wait_until_ready()
         async with self.lock(fingerprint, "remove"):
             if not self._is_deleted(fingerprint):
                 return
-            if self._node.member in rules.holders(self._node.store.view(), fingerprint):
+            if self._node.member in db.member_ids(self._node.store.view(), fingerprint):
                 remove(self.directory, fingerprint)
-            await self._write(
+            await self._transact(
                 f"member:{self._node.member}",
                 "remove image files",
-                lambda draft: rules.displace(draft, fingerprint, self._node.member),
+                lambda tx: db.remove_placement(tx, fingerprint, self._node.member),
             )
 
     def _is_deleted(self, fingerprint: str) -> bool:

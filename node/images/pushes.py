@@ -8,26 +8,26 @@ from urllib.parse import quote
 
 import trio
 
+from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import NodeError
-from lxdnode.node.images.bodies import of_image
-from lxdnode.node.images.files import Files
-from lxdnode.node.images.images import Upload
-from lxdnode.node.members.callers import Caller
-from lxdnode.node.node import Node
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.client import ConnectionOptions
+from lxdnode.node.http.operation_websockets import new_secret
+from lxdnode.node.images.files import ImageFiles
+from lxdnode.node.images.images import UploadOptions
+from lxdnode.node.images.multipart import image_body
 from lxdnode.node.operations.operations import SUCCESS, Operation
-from lxdnode.node.wire import web
-from lxdnode.node.wire.sockets import new_secret
-from lxdnode.node.wire.web import Way
+from lxdnode.node.state import Node
 
 TOKEN = "Image push token"
-_LIMIT = 256 << 10
+_MAX_RESPONSE_SIZE = 256 << 10
 """Maximum response size in bytes."""
-_PATIENCE = 30
+_WAIT_TIMEOUT = 30
 """Timeout in seconds of each request that waits for the receiver's import operation."""
-_PAUSE = 1.0
+_POLL_INTERVAL = 1.0
 
 
-def expect(node: Node, wanted: Upload, caller: Caller) -> Operation:
+def create_token(node: Node, wanted: UploadOptions, caller: Caller) -> Operation:
     """Create a token that authorizes pushing the image with fingerprint `wanted.expected`, until it is cancelled."""
     metadata = {
         "secret": new_secret(),
@@ -38,23 +38,23 @@ def expect(node: Node, wanted: Upload, caller: Caller) -> Operation:
     }
     # Omit the image's URL from the resources, or the secret would also authorize a download.
     return node.operations.create(
-        kind="token", description=TOKEN, metadata=metadata, author=caller.author, caller=caller
+        kind="token", description=TOKEN, metadata=metadata, requestor=caller.author, caller=caller
     )
 
 
-def find(node: Node, fingerprint: str, secret: str) -> Operation | None:
+def find_token(node: Node, fingerprint: str, secret: str) -> Operation | None:
     """Return this member's unused push token for an image and secret, or None."""
     for token in node.operations.tokens():
-        is_meant = token.description == TOKEN and token.has_secret(secret)
-        if is_meant and (token.metadata or {})["fingerprint"] == fingerprint:
+        is_match = token.description == TOKEN and token.has_secret(secret)
+        if is_match and (token.metadata or {})["fingerprint"] == fingerprint:
             return token
     return None
 
 
-def wanted_of(token: Operation, filename: str) -> Upload:
+def upload_options(token: Operation, filename: str) -> UploadOptions:
     """Return the upload options that the client specified when it created a push token."""
     asked = token.metadata or {}
-    return Upload(
+    return UploadOptions(
         filename=filename,
         public=asked["public"],
         properties=asked["properties"],
@@ -63,26 +63,26 @@ def wanted_of(token: Operation, filename: str) -> Upload:
     )
 
 
-async def send(fingerprint: str, files: Files, server: str, secret: str, way: Way) -> None:
+async def send(fingerprint: str, files: ImageFiles, server: str, secret: str, way: ConnectionOptions) -> None:
     """Push an image to a server, given its URL and a token secret, and wait until the server has imported it.
 
     Raises:
         NodeError: The server rejected the image. The message includes its error.
     """
-    body = await of_image(fingerprint, files)
+    body = await image_body(fingerprint, files)
     headers = {
-        "content-type": body.kind,
+        "content-type": body.content_type,
         "content-length": str(body.length),
         "x-lxd-fingerprint": fingerprint,
         "x-lxd-secret": secret,
     }
-    answer = await web.post(f"{server}/1.0/images", way, headers, body.chunks, limit=_LIMIT)
-    made = answer.metadata()
-    new = (made["metadata"] or {}).get("secret", "")  # The token's secret has been consumed.
-    url = f"{server}/1.0/operations/{made['id']}/wait?secret={quote(new)}&timeout={_PATIENCE}"
-    while made["status_code"] < SUCCESS:
-        made = (await web.ask(url, way, limit=_LIMIT)).metadata()
-        if made["status_code"] < SUCCESS:
-            await trio.sleep(_PAUSE)  # The server may respond immediately every time.
-    if made["status_code"] != SUCCESS:
-        raise NodeError(f"{server} failed to import the pushed image: {made['err']}")
+    answer = await http_client.post(f"{server}/1.0/images", way, headers, body.chunks, limit=_MAX_RESPONSE_SIZE)
+    operation = answer.metadata()
+    new = (operation["metadata"] or {}).get("secret", "")  # The token's secret has been consumed.
+    url = f"{server}/1.0/operations/{operation['id']}/wait?secret={quote(new)}&timeout={_WAIT_TIMEOUT}"
+    while operation["status_code"] < SUCCESS:
+        operation = (await http_client.fetch(url, way, limit=_MAX_RESPONSE_SIZE)).metadata()
+        if operation["status_code"] < SUCCESS:
+            await trio.sleep(_POLL_INTERVAL)  # The server may respond immediately every time.
+    if operation["status_code"] != SUCCESS:
+        raise NodeError(f"{server} failed to import the pushed image: {operation['err']}")

@@ -5,13 +5,13 @@ Image files are not replicated through Raft. Each member that has an image's fil
 
 from typing import Literal, Protocol, Self
 
-from lxdnode.node.store.documents import Mark, Record, Table
+from lxdnode.node.store.tables import Marker, Record, Table
 
 Phase = Literal["created", "deleting"]
 """Lifecycle phase of an image. A `deleting` image is hidden, and its record is deleted once no member has its files."""
 
 
-class Asked(Protocol):
+class RemoteImageRequest(Protocol):
     """The fields of a request that identify an image on a remote server."""
 
     server: str
@@ -36,13 +36,13 @@ class Remote(Record, frozen=True):
     alias: str = ""
 
     @classmethod
-    def of(cls, asked: Asked) -> Self:
+    def from_request(cls, request: RemoteImageRequest) -> Self:
         """Build an image source from a request. A fingerprint takes precedence over an alias."""
         return cls(
-            server=asked.server.rstrip("/") if asked.protocol != "direct" else asked.server,
-            protocol=asked.protocol or "lxd",
-            certificate=asked.certificate,
-            alias=asked.fingerprint or asked.alias,
+            server=request.server.rstrip("/") if request.protocol != "direct" else request.server,
+            protocol=request.protocol or "lxd",
+            certificate=request.certificate,
+            alias=request.fingerprint or request.alias,
         )
 
 
@@ -70,7 +70,7 @@ class Image(Record, frozen=True):
     update_source: Remote | None = None
 
 
-class Use(Record, frozen=True):
+class ImageUse(Record, frozen=True):
     """Database record of an image's last use. It is separate so that creating containers never conflicts with edits."""
 
     last_used_at: float = 0.0
@@ -85,7 +85,7 @@ class Alias(Record, frozen=True):
 
 
 IMAGES = Table("images", Image, "image")
-USES = Table("image_uses", Use)
-PLACEMENTS = Table("placements", Mark)
+USES = Table("image_uses", ImageUse)
+PLACEMENTS = Table("placements", Marker)
 ALIAS_KIND = "image_alias"
 ALIASES = Table("image_aliases", Alias, ALIAS_KIND)

@@ -5,17 +5,17 @@ from dataclasses import dataclass
 
 import msgspec
 
+from lxdnode.node.members.db import members
 from lxdnode.node.members.records import Member
-from lxdnode.node.members.rules import members
 from lxdnode.node.settings.settings import Settings
-from lxdnode.node.store.documents import View
-from lxdnode.node.store.levels import newer
+from lxdnode.node.store.schema_version import required_release
 from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import View
 from lxdnode.node.version import VERSION
-from lxdnode.raft.transaction import LEVEL
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 ONLINE, OFFLINE, BLOCKED = "Online", "Offline", "Blocked"
-REACHABLE = 2.0
+REACHABLE_WITHIN = 2.0
 """A member counts as reachable if its last heartbeat was within this many seconds."""
 
 
@@ -36,20 +36,20 @@ class Members:
         """Return the IDs of the members with a very recent heartbeat. Requests wait only for these members."""
         serving = {member.number for member in members(self._store.view())}
         ages = self._store.log.liveness()
-        return {number for number, age in ages.items() if age < REACHABLE and number in serving}
+        return {number for number, age in ages.items() if age < REACHABLE_WITHIN and number in serving}
 
     def online(self) -> list[Member]:
         """Return the members that are online and not leaving, sorted by ID. New containers can be placed on them."""
         threshold = self._settings.number("cluster.offline_threshold")
         ages = self._store.log.liveness()
         serving = [member for member in members(self._store.view()) if member.phase == "member"]
-        if self._store.excluded:  # The other members respond, but reject this one.
+        if self._store.exclusion_reason:  # The other members respond, but reject this one.
             return [member for member in serving if member.number == self._store.member]
         return [member for member in serving if ages.get(member.number, float("inf")) <= threshold]
 
 
 @dataclass(frozen=True)
-class Condition:
+class MemberStatus:
     """A member's status and message in LXD's wording, and the seconds (`age`) since the leader last heard from it."""
 
     status: str
@@ -57,7 +57,7 @@ class Condition:
     age: float
 
 
-class Program(msgspec.Struct, frozen=True):
+class DaemonVersion(msgspec.Struct, frozen=True):
     """The release and supported schema version of a member's daemon.
 
     This is sent with heartbeats, because a daemon that is too old for the cluster cannot update its own record.
@@ -67,30 +67,34 @@ class Program(msgspec.Struct, frozen=True):
     level: int
 
 
-OWN_PROGRAM = msgspec.msgpack.encode(Program(VERSION, LEVEL))
-_decoder = msgspec.msgpack.Decoder(Program)
+LOCAL_VERSION_REPORT = msgspec.msgpack.encode(DaemonVersion(VERSION, SCHEMA_VERSION))
+_decoder = msgspec.msgpack.Decoder(DaemonVersion)
 
 
-def program(member: Member, reports: Mapping[int, bytes]) -> Program:
+def daemon_version(member: Member, reports: Mapping[int, bytes]) -> DaemonVersion:
     """Return a member's daemon version from its latest heartbeat report, or else from its record."""
     report = reports.get(member.number)
-    return _decoder.decode(report) if report else Program(member.version, member.knows)
+    return _decoder.decode(report) if report else DaemonVersion(member.version, member.supported_schema_version)
 
 
-def condition(view: View, member: Member, runs: Program, ages: Mapping[int, float], threshold: float) -> Condition:
+def member_status(
+    view: View, member: Member, version: DaemonVersion, ages: Mapping[int, float], threshold: float
+) -> MemberStatus:
     """Return a member's status: offline, blocked (its daemon is too old for the cluster) or online.
 
     For a member that has never been heard from, the age counts from this daemon's start.
     """
     age = ages.get(member.number, float("inf"))
     if age > threshold:
-        return Condition(OFFLINE, f"no heartbeat since {duration(age)}", age)
-    if runs.level < view.state.level:
-        return Condition(BLOCKED, f"too old for this cluster: install {newer(view, view.state.level)}", age)
-    return Condition(ONLINE, "fully operational", age)
+        return MemberStatus(OFFLINE, f"no heartbeat since {format_duration(age)}", age)
+    if version.level < view.state.level:
+        return MemberStatus(
+            BLOCKED, f"too old for this cluster: install {required_release(view, view.state.level)}", age
+        )
+    return MemberStatus(ONLINE, "fully operational", age)
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format seconds as a Go duration, such as `25.3s`, `1m2.5s` or `1h0m5s`."""
     if seconds == float("inf"):
         return "it joined"

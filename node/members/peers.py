@@ -11,28 +11,28 @@ from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.members.members import REACHABLE
+from lxdnode.node.http.connection import Exchange, HttpResponse, request
+from lxdnode.node.http.keepalive import enable_tcp_keepalive
+from lxdnode.node.members.db import find_member, name_of, pins
+from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.members.rules import find_member, name_of, pins
-from lxdnode.node.store.documents import View
 from lxdnode.node.store.store import Store
-from lxdnode.node.wire.chains import refuse_dear
-from lxdnode.node.wire.fingerprint import fingerprint_of
-from lxdnode.node.wire.http import Answer, Exchange, request
-from lxdnode.node.wire.keepalive import notice_death
-from lxdnode.node.wire.tls import TLSStream
-from lxdnode.node.wire.waiting import ungrouped, unless
-from lxdnode.node.wire.wrapped import Wrapped
-from lxdnode.raft.membership import is_removed
+from lxdnode.node.store.tables import View
+from lxdnode.node.stream_wrapper import StreamWrapper
+from lxdnode.node.tls.chain_limits import reject_expensive_chains
+from lxdnode.node.tls.fingerprint import fingerprint_of
+from lxdnode.node.tls.stream import TLSStream
+from lxdnode.node.trio_util import run_until, unwrap_exception_groups
+from lxdnode.raft.consensus.membership import is_removed
 
 RAFT_PROTOCOL = "lxd-node-raft/1"
 HTTP_PROTOCOL = "http/1.1"
-OWN_NAME = "member.lxd-node"
+MEMBER_SNI = "member.lxd-node"
 """TLS server name (SNI) that asks a member to present its own certificate instead of the cluster's."""
-_DIAL_LIMIT = 4.0
-AWAY = 4.0
+_CONNECT_TIMEOUT = 4.0
+OFFLINE_AFTER = 4.0
 """Seconds without a heartbeat (forty intervals) after which requests to a member are aborted."""
-_LOOK_AGAIN = 0.5
+_MIN_OFFLINE_WAIT = 0.5
 """Minimum seconds before a member is declared offline, because a new leader has not heard from anyone yet."""
 _QUERY_LIMIT = 120.0
 """Seconds after which a query fails although the member still sends heartbeats."""
@@ -60,7 +60,7 @@ class Peers:
         except Unavailable as error:
             raise Unavailable(f"{error}. Start lxd-node on member {found.name}, or check its network") from error
 
-    def reach(self, number: int) -> tuple[str, set[str]]:
+    def address_and_pins(self, number: int) -> tuple[str, set[str]]:
         """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
         view = self._store.view()
         found = find_member(view, number)
@@ -76,7 +76,7 @@ class Peers:
         """
         stream = await self.connect(number)
         try:
-            with ungrouped():
+            with unwrap_exception_groups():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._fail_at_removal, number)
                     yield stream
@@ -103,12 +103,12 @@ class Peers:
 
     async def request(
         self, number: int, method: str, path: str, body: object = None, headers: Mapping[str, str] | None = None
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send an HTTP request with a JSON body to a cluster member, and return the complete response."""
         async with self.connected(number) as stream:
             return await request(stream, method, path, body, headers)
 
-    async def query(self, number: int, path: str) -> Answer:
+    async def query(self, number: int, path: str) -> HttpResponse:
         """Send a GET request to a member, and wait for the response while the member sends heartbeats.
 
         A fixed deadline cannot tell a dead member from one that has many containers or little CPU time.
@@ -117,60 +117,62 @@ class Peers:
             Unavailable: The member is unreachable, or has not responded in two minutes.
         """
         with trio.move_on_after(_QUERY_LIMIT):
-            answer = await unless(partial(self.request, number, "GET", path), partial(self._wait_unreachable, number))
-            if answer is not None:
-                return answer
+            response = await run_until(
+                partial(self.request, number, "GET", path), partial(self._wait_unreachable, number)
+            )
+            if response is not None:
+                return response
         raise Unavailable(f"Member {name_of(self._store.view(), number)} has not responded to GET {path}")
 
     async def _wait_unreachable(self, number: int) -> None:
-        await trio.sleep(REACHABLE)
-        while (left := REACHABLE - self._age(number)) > 0:  # noqa: ASYNC110 - missing heartbeats cause no event
+        await trio.sleep(REACHABLE_WITHIN)
+        while (left := REACHABLE_WITHIN - self._age(number)) > 0:  # noqa: ASYNC110 - missing heartbeats cause no event
             await trio.sleep(max(left, 0.01))
 
-    async def wait_away(self, number: int) -> None:
+    async def wait_offline(self, number: int) -> None:
         """Wait until a member has sent no heartbeat for several seconds, which TCP alone would not detect."""
         while True:
-            await trio.sleep(max(AWAY - self._age(number), _LOOK_AGAIN))
-            if self._age(number) > AWAY:
+            await trio.sleep(max(OFFLINE_AFTER - self._age(number), _MIN_OFFLINE_WAIT))
+            if self._age(number) > OFFLINE_AFTER:
                 return
 
     def _age(self, number: int) -> float:
         return self._store.log.liveness().get(number, math.inf)
 
 
-class Keyed(Wrapped):
+class RevocableStream(StreamWrapper):
     """Raft stream that breaks if data arrives after the peer's key was revoked, since the key may be compromised.
 
     A removed member's key is not revoked, so that it can still be told of its removal.
     """
 
-    def __init__(self, stream: trio.abc.Stream, is_given_up: Callable[[], bool]) -> None:
+    def __init__(self, stream: trio.abc.Stream, is_revoked: Callable[[], bool]) -> None:
         super().__init__(stream)
-        self._is_given_up = is_given_up
+        self._is_revoked = is_revoked
         self.send_nowait = getattr(stream, "send_nowait", None)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         data = await self._stream.receive_some(max_bytes)
-        if self._is_given_up():
+        if self._is_revoked():
             raise trio.BrokenResourceError("the peer's key is no longer valid for that member")
         return data
 
 
-async def dial_raft(directory: Path, reach: Callable[[], tuple[str, Collection[str]]]) -> Keyed:
+async def dial_raft(directory: Path, lookup: Callable[[], tuple[str, Collection[str]]]) -> RevocableStream:
     """Open a Raft stream to a member. The stream breaks if the member's key is later revoked.
 
     Args:
-        reach: Returns the member's current address and accepted key fingerprints.
+        lookup: Returns the member's current address and accepted key fingerprints.
 
     Raises:
         OSError: The member is unreachable.
     """
     try:
-        stream = await dial_member(directory, *reach(), RAFT_PROTOCOL)
+        stream = await dial_member(directory, *lookup(), RAFT_PROTOCOL)
     except Unavailable as error:
         raise OSError(str(error)) from error
-    shown = fingerprint_of(stream.certificate)
-    return Keyed(stream, lambda: shown not in reach()[1])
+    presented = fingerprint_of(stream.certificate)
+    return RevocableStream(stream, lambda: presented not in lookup()[1])
 
 
 async def dial_member(directory: Path, address: str, keys: Collection[str], protocol: str = HTTP_PROTOCOL) -> TLSStream:
@@ -178,7 +180,7 @@ async def dial_member(directory: Path, address: str, keys: Collection[str], prot
 
     The cluster certificate is not accepted, because every member, including removed ones, has its key.
     """
-    return await dial(directory, address, keys, protocol, name=OWN_NAME)
+    return await dial(directory, address, keys, protocol, name=MEMBER_SNI)
 
 
 async def dial(
@@ -201,43 +203,45 @@ async def dial(
             "set the member's core.https_address or cluster.https_address"
         )
     try:
-        with trio.fail_after(_DIAL_LIMIT):
+        with trio.fail_after(_CONNECT_TIMEOUT):
             raw = await trio.open_tcp_stream(host.strip("[]"), int(port))
-            notice_death(raw.socket)
+            enable_tcp_keepalive(raw.socket)
             try:
-                return await _pinned(raw, _own_context(directory, protocol), pins, name)
+                return await _pinned_handshake(raw, _own_context(directory, protocol), pins, name)
             except BaseException:
                 await trio.aclose_forcefully(raw)
                 raise
     except (OSError, UnicodeError, SSL.Error, trio.TooSlowError, trio.BrokenResourceError) as error:
         raise Unavailable(f"Unable to connect to: {address}: {str(error) or 'timed out'}") from error
-    except _Unpinned as error:
+    except _PinMismatch as error:
         raise Unavailable(f"Unable to connect to: {address}: {error}") from error
 
 
-class _Unpinned(Exception):
+class _PinMismatch(Exception):
     """The server presented a certificate that does not match any pinned fingerprint."""
 
 
-async def _pinned(raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str) -> TLSStream:
+async def _pinned_handshake(
+    raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str
+) -> TLSStream:
     """Perform a client TLS handshake, accepting only the pinned certificates.
 
     Raises:
-        _Unpinned: The server presented another certificate.
+        _PinMismatch: The server presented another certificate.
     """
-    judge = _Judge(pins)
-    stream = TLSStream(raw, context, dialled=True, name=name, judge=judge)
+    verifier = _PinVerifier(pins)
+    stream = TLSStream(raw, context, is_client=True, name=name, app_data=verifier)
     try:
-        await stream.do_handshake(_at_once)
+        await stream.do_handshake(_run_inline)
     except trio.BrokenResourceError:
-        if judge.refused:
+        if verifier.refused:
             expected = " or ".join(sorted(filter(None, pins)))
-            raise _Unpinned(f"the server presented certificate {judge.refused}, expected {expected}") from None
+            raise _PinMismatch(f"the server presented certificate {verifier.refused}, expected {expected}") from None
         raise
     return stream
 
 
-class _Judge:
+class _PinVerifier:
     """Checks the server's certificate against pinned fingerprints during the TLS handshake.
 
     A mismatch then fails the handshake on both sides. Members running the previous release exit if a peer disconnects
@@ -249,9 +253,9 @@ class _Judge:
         self.refused = ""
 
     def accepts(self, certificate: bytes) -> bool:
-        shown = fingerprint_of(certificate)
-        if shown not in self._pins:
-            self.refused = shown
+        presented = fingerprint_of(certificate)
+        if presented not in self._pins:
+            self.refused = presented
         return not self.refused
 
 
@@ -260,7 +264,7 @@ def _verify(connection: SSL.Connection, certificate: X509, _error: int, depth: i
     return depth > 0 or connection.get_app_data().accepts(dump_certificate(FILETYPE_ASN1, certificate))
 
 
-async def _at_once(step: Callable[[], str]) -> str:
+async def _run_inline(step: Callable[[], str]) -> str:
     return step()
 
 
@@ -278,5 +282,5 @@ def _context(directory: Path, protocol: str, _written: int) -> SSL.Context:
     context.use_privatekey_file(str(directory / "server.key"))
     context.set_alpn_protos([protocol.encode()])
     context.set_verify(SSL.VERIFY_PEER, _verify)
-    refuse_dear(context)
+    reject_expensive_chains(context)
     return context

@@ -5,7 +5,7 @@ The member record is the single source of truth: trust between members and the R
 
 from typing import Literal
 
-from lxdnode.node.store.documents import Record, Table
+from lxdnode.node.store.tables import Record, Table
 
 Phase = Literal["joining", "learner", "member", "leaving", "removed"]
 STANDALONE = "none"
@@ -22,7 +22,8 @@ class Member(Record, frozen=True):
         certificate: The member's own PEM certificate, which it presents as a client.
         next_fingerprint: Fingerprint of the certificate that it is switching to, or "".
         incarnation: Incremented at each daemon start.
-        level: Supported schema version, as reported by incarnation `level_of`. Read it through `knows`.
+        level: Supported schema version, as reported by incarnation `level_of`. Read it through
+            `supported_schema_version`.
         proves_of: The last incarnation whose daemon presents its own certificate to connecting members.
         remover: ID of the member that is removing this one, or 0 if there is none or it runs an older version.
     """
@@ -43,12 +44,12 @@ class Member(Record, frozen=True):
     remover: int = 0
 
     @property
-    def life(self) -> str:
+    def incarnation_id(self) -> str:
         """Cluster-wide unique token for the member's current daemon run, in the form `ID.INCARNATION`."""
         return f"{self.number}.{self.incarnation}"
 
     @property
-    def proves_itself(self) -> bool:
+    def presents_own_key(self) -> bool:
         """Whether the member's running daemon presents its own certificate to connecting members.
 
         The first release presents the cluster certificate and does not update `proves_of`.
@@ -56,7 +57,7 @@ class Member(Record, frozen=True):
         return self.proves_of == self.incarnation
 
     @property
-    def knows(self) -> int:
+    def supported_schema_version(self) -> int:
         """Schema version that the member's running daemon supports.
 
         Old daemons increment the incarnation without updating `level`, so a value from an earlier incarnation is

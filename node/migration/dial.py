@@ -12,16 +12,16 @@ import trio
 from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.wire import web
-from lxdnode.node.wire.waiting import ungrouped
-from lxdnode.node.wire.websocket import upgrade
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.websocket_client import upgrade
+from lxdnode.node.trio_util import unwrap_exception_groups
 
-_DIAL_LIMIT = 10.0
+_CONNECT_TIMEOUT = 10.0
 """Connection timeout in seconds."""
-_GOODBYE_LIMIT = 1.0
+_CLOSE_TIMEOUT = 1.0
 
 
-class DialledSocket:
+class ClientWebsocket:
     """An outgoing websocket connection that implements the `Socket` protocol."""
 
     def __init__(self, connection: WebSocketConnection) -> None:
@@ -49,36 +49,36 @@ class DialledSocket:
 
     async def close(self, code: int = 1000, reason: str = "") -> None:
         """Send a close frame and wait briefly for the reply. A server that is sending files may never read it."""
-        with trio.move_on_after(_GOODBYE_LIMIT), suppress(ConnectionClosed):
+        with trio.move_on_after(_CLOSE_TIMEOUT), suppress(ConnectionClosed):
             await self._connection.aclose(code, reason)
 
-    async def wait_gone(self) -> None:
+    async def wait_disconnected(self) -> None:
         """Block forever. The connecting side detects a closed connection when it receives."""
         await trio.sleep_forever()
 
 
-class Dialled:
+class ClientWebsockets:
     """The connected websockets of a remote operation, by name."""
 
-    def __init__(self, sockets: Mapping[str, DialledSocket]) -> None:
+    def __init__(self, sockets: Mapping[str, ClientWebsocket]) -> None:
         self._sockets = sockets
 
-    async def get(self, name: str) -> DialledSocket:
+    async def get(self, name: str) -> ClientWebsocket:
         """Return the websocket with the given name."""
         return self._sockets[name]
 
 
 @asynccontextmanager
-async def upgraded(stream: trio.abc.Stream, path: str) -> AsyncIterator[DialledSocket]:
+async def open_member_websocket(stream: trio.abc.Stream, path: str) -> AsyncIterator[ClientWebsocket]:
     """Upgrade a connection to another member to a websocket for the duration of the block.
 
     Raises:
         NodeError: The member rejected the upgrade.
     """
     try:
-        with _refusing(path.partition("?")[0]), ungrouped():
+        with _translate_handshake_errors(path.partition("?")[0]), unwrap_exception_groups():
             async with trio.open_nursery() as nursery:
-                socket = DialledSocket(await upgrade(nursery, stream, "lxd-node", path))
+                socket = ClientWebsocket(await upgrade(nursery, stream, "lxd-node", path))
                 yield socket
                 await socket.close()
                 nursery.cancel_scope.cancel()
@@ -87,7 +87,9 @@ async def upgraded(stream: trio.abc.Stream, path: str) -> AsyncIterator[DialledS
 
 
 @asynccontextmanager
-async def dialled(operation: str, secrets: Mapping[str, str], certificate: str) -> AsyncIterator[Dialled]:
+async def connect_operation(
+    operation: str, secrets: Mapping[str, str], certificate: str
+) -> AsyncIterator[ClientWebsockets]:
     """Connect to a remote operation's websockets, one per secret, for the duration of the block.
 
     Args:
@@ -97,38 +99,38 @@ async def dialled(operation: str, secrets: Mapping[str, str], certificate: str) 
     Raises:
         NodeError: The server is unreachable, has a different certificate, or rejects the connection.
     """
-    pin = web.pin(certificate)
-    with _refusing(operation), ungrouped():
+    pin = http_client.pin(certificate)
+    with _translate_handshake_errors(operation), unwrap_exception_groups():
         async with trio.open_nursery() as nursery:
             connect = partial(_connect, nursery, operation, pin=pin)
-            sockets = {name: DialledSocket(await connect(secret)) for name, secret in secrets.items()}
-            yield Dialled(sockets)
+            sockets = {name: ClientWebsocket(await connect(secret)) for name, secret in secrets.items()}
+            yield ClientWebsockets(sockets)
             for socket in sockets.values():
                 await socket.close()
             nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager
-async def dialled_member(
+async def connect_member_operation(
     connect: Callable[[], Awaitable[trio.abc.Stream]], operation: str, secrets: Mapping[str, str]
-) -> AsyncIterator[Dialled]:
+) -> AsyncIterator[ClientWebsockets]:
     """Connect to the websockets of an operation, given by ID, on the cluster member that `connect` connects to."""
     async with AsyncExitStack() as opened:
         sockets = {}
         for name, secret in secrets.items():
             path = f"/1.0/operations/{operation}/websocket?secret={secret}"
-            sockets[name] = await opened.enter_async_context(upgraded(await connect(), path))
-        yield Dialled(sockets)
+            sockets[name] = await opened.enter_async_context(open_member_websocket(await connect(), path))
+        yield ClientWebsockets(sockets)
 
 
 @contextmanager
-def _refusing(url: str) -> Iterator[None]:
+def _translate_handshake_errors(url: str) -> Iterator[None]:
     """Convert websocket handshake errors to NodeError. The library raises them in its own task, through the nursery."""
     try:
         yield
     except ConnectionRejected as error:
-        words = (error.body or b"").decode(errors="replace")
-        raise NodeError(f"{url} rejected the websocket connection: {error.status_code} {words}") from error
+        message = (error.body or b"").decode(errors="replace")
+        raise NodeError(f"{url} rejected the websocket connection: {error.status_code} {message}") from error
     except HandshakeError as error:
         raise NodeError(f"Websocket handshake with {url} failed: {error}") from error
 
@@ -138,9 +140,9 @@ async def _connect(nursery: trio.Nursery, operation: str, secret: str, pin: str)
     if url.scheme not in ("https", "wss") or url.hostname is None:
         raise NodeError(f"Invalid operation '{operation}': it must be https://ADDRESS/1.0/operations/ID")
     try:
-        with trio.fail_after(_DIAL_LIMIT):
-            stream = await web.connect_tls(url.hostname, url.port or 443, pin)
+        with trio.fail_after(_CONNECT_TIMEOUT):
+            stream = await http_client.connect_tls(url.hostname, url.port or 443, pin)
             resource = f"{url.path}/websocket?secret={secret}"
             return await upgrade(nursery, stream, url.netloc, resource)
     except (OSError, trio.TooSlowError, trio.BrokenResourceError) as error:
-        raise NodeError(f"Unable to connect to: {url.netloc}: {web.reason(error)}") from error
+        raise NodeError(f"Unable to connect to: {url.netloc}: {http_client.failure_reason(error)}") from error

@@ -12,7 +12,7 @@ import msgspec
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
-from lxdnode.drivers.host.idmap import Entry, IdMap
+from lxdnode.drivers.linux.idmap import Entry, IdMap
 from lxdnode.node.errors import NodeError
 
 RSYNC = 0
@@ -21,16 +21,16 @@ BTRFS = 1
 """`MigrationFSType` value for `btrfs send` streams, which requires btrfs pools on both sides."""
 BLOCK = 4
 """`MigrationFSType` value BLOCK_AND_RSYNC, for block volumes that are sent as raw bytes."""
-LISTED = frozenset({"migration_header", "header_subvolumes"})
+BTRFS_FEATURES = frozenset({"migration_header", "header_subvolumes"})
 """btrfs migration features: the source first lists its streams, and sends nested subvolumes as separate streams."""
-EXACT = frozenset({"links", "acls", "checksum"})
+EXTENDED_RSYNC_FEATURES = frozenset({"links", "acls", "checksum"})
 """rsync features that only lxd-node supports: hard links, ACLs and comparison by checksum."""
 LIVE = 0
 """`CRIUType` value CRIU_RSYNC: a live migration, with the checkpoint sent over a separate websocket."""
 STATELESS = 2
 """`CRIUType` value NONE: a running container is sent without its processes, with one final pass over its files."""
 
-LARGEST, MOST_SNAPSHOTS = 512 << 10, 5000
+MAX_MESSAGE_SIZE, MAX_SNAPSHOTS = 512 << 10, 5000
 """Maximum message size in bytes, and maximum snapshot count. More would not fit in one database transaction."""
 
 _FIELDS = {
@@ -56,7 +56,10 @@ features if that message is absent. Field numbers above 1000 are lxd-node extens
 
 @dataclass(frozen=True)
 class Snapshot:
-    """Snapshot metadata in a migration header. `architecture` is LXD's architecture ID, and times are Unix timestamps."""
+    """Snapshot metadata in a migration header.
+
+    `architecture` is LXD's architecture ID, and times are Unix timestamps.
+    """
 
     name: str
     config: dict[str, str] = field(default_factory=dict)
@@ -79,7 +82,7 @@ class Header:
         criu: None for a stopped container.
         idmap: On-disk ID map of the source's files.
         features: Optional rsync features, such as `xattrs`, `delete` and `compress`.
-        streams: Optional btrfs features.
+        btrfs_features: Optional btrfs features.
         refresh: The sink already has the volume, and wants only the listed `snapshots`.
     """
 
@@ -88,7 +91,7 @@ class Header:
     idmap: IdMap = ()
     snapshots: tuple[Snapshot, ...] = ()
     features: frozenset[str] = frozenset()
-    streams: frozenset[str] = frozenset()
+    btrfs_features: frozenset[str] = frozenset()
     refresh: bool = False
 
 
@@ -110,7 +113,7 @@ class _Subvolumes(msgspec.Struct):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class MigrationResult:
     """The `MigrationControl` result message. The sink sends it at the end, and either side sends it to abort."""
 
     success: bool
@@ -127,7 +130,7 @@ def encode_header(header: Header) -> bytes:
     message.rsyncFeatures.SetInParent()  # Send it even if empty, to state that there are no features.
     for feature in header.features:
         setattr(message.rsyncFeatures, feature, True)
-    for feature in header.streams:
+    for feature in header.btrfs_features:
         setattr(message.btrfsFeatures, feature, True)
     for entry in header.idmap:
         message.idmap.add(
@@ -172,7 +175,7 @@ def decode_header(data: bytes) -> Header:
         idmap=idmap,
         snapshots=_snapshots(message),
         features=_features(message.rsyncFeatures),
-        streams=_features(message.btrfsFeatures),
+        btrfs_features=_features(message.btrfsFeatures),
         refresh=message.refresh,
     )
 
@@ -183,9 +186,9 @@ def _features(message: Any) -> frozenset[str]:
 
 def _snapshots(message: Any) -> tuple[Snapshot, ...]:
     """Return the snapshots in a migration header. Very old servers send only their names."""
-    if len(message.snapshotNames) > MOST_SNAPSHOTS:
+    if len(message.snapshotNames) > MAX_SNAPSHOTS:
         raise NodeError(
-            f"The other server announced {len(message.snapshotNames)} snapshots, at most {MOST_SNAPSHOTS} are accepted"
+            f"The other server announced {len(message.snapshotNames)} snapshots, at most {MAX_SNAPSHOTS} are accepted"
         )
     if len(message.snapshots) != len(message.snapshotNames):
         return tuple(Snapshot(name) for name in message.snapshotNames)
@@ -221,15 +224,15 @@ def decode_subvolumes(data: bytes) -> list[Subvolume]:
         raise NodeError(f"The other server sent an invalid list of subvolumes: {error}") from None
 
 
-def encode_verdict(verdict: Verdict) -> bytes:
+def encode_result(result: MigrationResult) -> bytes:
     """Encode a `MigrationControl` message."""
-    return bytes(_new("MigrationControl", success=verdict.success, message=verdict.message).SerializeToString())
+    return bytes(_new("MigrationControl", success=result.success, message=result.message).SerializeToString())
 
 
-def decode_verdict(data: bytes) -> Verdict:
+def decode_result(data: bytes) -> MigrationResult:
     """Decode a `MigrationControl` message, or raise NodeError if it is invalid."""
     message = _parse("MigrationControl", data)
-    return Verdict(message.success, message.message)
+    return MigrationResult(message.success, message.message)
 
 
 def _new(name: str, **fields: Any) -> Any:
@@ -237,8 +240,8 @@ def _new(name: str, **fields: Any) -> Any:
 
 
 def _parse(name: str, data: bytes) -> Any:
-    if len(data) > LARGEST:
-        raise NodeError(f"The other server sent a {name} of {len(data)} bytes, at most {LARGEST} are accepted")
+    if len(data) > MAX_MESSAGE_SIZE:
+        raise NodeError(f"The other server sent a {name} of {len(data)} bytes, at most {MAX_MESSAGE_SIZE} are accepted")
     message = _new(name)
     try:
         message.ParseFromString(data)
@@ -246,16 +249,16 @@ def _parse(name: str, data: bytes) -> Any:
         raise NodeError(f"The other server sent an invalid {name}: {error}") from None
     if not message.IsInitialized():
         raise NodeError(f"The other server sent an incomplete {name}")
-    if _has_bytes(message):
+    if _has_invalid_utf8(message):
         raise NodeError(f"The other server sent a {name} with text that is not valid UTF-8")
     return message
 
 
-def _has_bytes(value: object) -> bool:
+def _has_invalid_utf8(value: object) -> bool:
     """Return whether a message contains invalid UTF-8, which protobuf returns as bytes instead of a string."""
     if isinstance(value, Message):
-        return any(_has_bytes(inner) for _field, inner in value.ListFields())
-    return any(map(_has_bytes, value)) if isinstance(value, MutableSequence) else isinstance(value, bytes)
+        return any(_has_invalid_utf8(inner) for _field, inner in value.ListFields())
+    return any(map(_has_invalid_utf8, value)) if isinstance(value, MutableSequence) else isinstance(value, bytes)
 
 
 def _build() -> dict[str, Any]:

@@ -16,110 +16,110 @@ from typing import Protocol
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import block, rsync, tree
+from lxdnode.drivers.storage import block, fsutil, rsync
 from lxdnode.node.errors import NodeError
-from lxdnode.node.migration.files import BROKEN_OFF, Files
+from lxdnode.node.http.operation_websockets import CONTROL, Socket
+from lxdnode.node.migration.fs_channel import TRANSFER_ABORTED, FilesystemChannel
 from lxdnode.node.migration.messages import (
     BLOCK,
     BTRFS,
-    LARGEST,
-    LISTED,
+    BTRFS_FEATURES,
     LIVE,
+    MAX_MESSAGE_SIZE,
     RSYNC,
     STATELESS,
     Header,
+    MigrationResult,
     Subvolume,
-    Verdict,
     decode_header,
+    decode_result,
     decode_subvolumes,
-    decode_verdict,
     encode_header,
+    encode_result,
     encode_subvolumes,
-    encode_verdict,
 )
-from lxdnode.node.wire.sockets import CONTROL, Socket
-from lxdnode.node.wire.waiting import ungrouped
+from lxdnode.node.trio_util import unwrap_exception_groups
 
-FILES = "fs"
-PROCESSES = "criu"
-NAMES = (CONTROL, FILES)
-LIVE_NAMES = (*NAMES, PROCESSES)
-_OFFERED = frozenset({"xattrs", "delete"})
+FS_SOCKET = "fs"
+CRIU_SOCKET = "criu"
+SOCKET_NAMES = (CONTROL, FS_SOCKET)
+LIVE_SOCKET_NAMES = (*SOCKET_NAMES, CRIU_SOCKET)
+_OFFERED_FEATURES = frozenset({"xattrs", "delete"})
 """rsync features that the source offers. Compression is not offered: on a fast network it costs more than it saves."""
-_ANSWER_LIMIT = 30.0
+_HEADER_TIMEOUT = 30.0
 """Seconds within which a connected sink must send its header. The source container is locked during the wait."""
-_PAUSE_LIMIT = 300.0
+_MAX_FREEZE_SECONDS = 300.0
 """Maximum seconds for which a container stays frozen while another server receives its files."""
-_SLOWEST = 125_000
+_MIN_BYTES_PER_SECOND = 125_000
 """Slowest assumed transfer rate in bytes per second (1 Mbit/s), used to extend the freeze limit of a live migration."""
-_SILENCE = 120.0
+_IDLE_TIMEOUT = 120.0
 """Idle timeout in seconds for the transfer while a live-migrating container is frozen."""
-_START_LIMIT = 300.0
+_RESTORE_TIMEOUT = 300.0
 """Seconds for which the source stays frozen after the transfer, waiting for the sink to restore the container."""
-_END_LIMIT = 30.0
+_SOURCE_STOP_TIMEOUT = 30.0
 """Seconds for which the sink waits for the source to stop its copy of a live-migrated container."""
-_GIVEN_UP = "The other server aborted the migration"
-_NOT_ASKED = "The other server is attempting a live migration, which was not requested"
-Departing = Callable[[], AbstractAsyncContextManager[Path]]
+_ABORTED = "The other server aborted the migration"
+_LIVE_NOT_REQUESTED = "The other server is attempting a live migration, which was not requested"
+LiveCutover = Callable[[], AbstractAsyncContextManager[Path]]
 """Factory for a context manager that checkpoints and freezes a container, and yields the checkpoint directory.
 
 The container is stopped if the block succeeds, and resumes if it fails.
 """
 Fits = Callable[[list[Subvolume]], bool]
 """Callable that returns whether a list of btrfs streams can be announced to the receiver."""
-Report = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `fs_progress` metadata."""
 
 
-class Named(Protocol):
+class MigrationSockets(Protocol):
     """The websockets of one side of a migration, by name. They may be incoming or outgoing connections."""
 
     async def get(self, name: str) -> Socket: ...
 
 
 @dataclass(frozen=True)
-class Item:
+class VolumeToSend:
     """A volume to send in a migration.
 
     Attributes:
         name: Name shown in progress reports.
-        still: Context manager factory that freezes the container running on the volume.
+        freeze: Context manager factory that freezes the container running on the volume.
     """
 
     name: str
     path: Path
-    still: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+    freeze: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
 
 
 @dataclass(frozen=True)
-class Native:
+class BtrfsSource:
     """How to send a container from a btrfs pool as send streams.
 
     Attributes:
-        opened: Context manager factory that yields (subvolume, stream) pairs. Nested subvolumes get their own streams
-            if the callable passed to it accepts their list.
+        open_streams: Context manager factory that yields (subvolume, stream) pairs. Nested subvolumes get their own
+            streams if the callable passed to it accepts their list.
         name: Name of the container.
-        limit: The pool's `rsync.bwlimit`, used if the sink accepts only rsync.
+        bwlimit: The pool's `rsync.bwlimit`, used if the sink accepts only rsync.
     """
 
-    opened: Callable[[Fits], AbstractAsyncContextManager[Sequence[tuple[Subvolume, AsyncGenerator[bytes, None]]]]]
+    open_streams: Callable[[Fits], AbstractAsyncContextManager[Sequence[tuple[Subvolume, AsyncGenerator[bytes, None]]]]]
     name: str
-    limit: str = ""
+    bwlimit: str = ""
 
 
-async def connected(sockets: Named, names: Iterable[str] = NAMES) -> None:
+async def wait_connected(sockets: MigrationSockets, names: Iterable[str] = SOCKET_NAMES) -> None:
     """Wait, without a timeout, until the named websockets are connected."""
     for name in names:
         await sockets.get(name)
 
 
 async def send(
-    sockets: Named,
+    sockets: MigrationSockets,
     header: Header,
-    items: Sequence[Item],
-    report: Report,
-    departing: Departing | None = None,
-    native: Native | None = None,
+    items: Sequence[VolumeToSend],
+    report: ProgressCallback,
+    cutover: LiveCutover | None = None,
+    native: BtrfsSource | None = None,
 ) -> None:
     """Run the source side of a migration, and return when the sink has received everything.
 
@@ -127,45 +127,45 @@ async def send(
     for the second pass.
 
     Args:
-        departing: Performs the cutover of a live migration.
+        cutover: Performs the cutover of a live migration.
         native: Sends each volume once as a btrfs stream instead, if the sink accepts that.
 
     Raises:
         NodeError: The sink reported an error or disconnected.
         DriverError: A local operation failed. The sink is notified.
     """
-    control, features = await sockets.get(CONTROL), _OFFERED | header.features
+    control, features = await sockets.get(CONTROL), _OFFERED_FEATURES | header.features
     if header.criu is not None:
         last = items[-1]
-        items = [*items[:-1], replace(last, still=partial(_written, last.path)), last]
-    offer = replace(header, fs=BTRFS, streams=LISTED) if native else header
+        items = [*items[:-1], replace(last, freeze=partial(_synced, last.path)), last]
+    offer = replace(header, fs=BTRFS, btrfs_features=BTRFS_FEATURES) if native else header
     await control.send(encode_header(replace(offer, features=features)))
-    answer = await _answer(control)
+    answer = await _receive_sink_header(control)
     if answer.refresh:
         wanted = {one.name for one in answer.snapshots}
         older = (item for item, one in zip(items, header.snapshots, strict=False) if one.name in wanted)
         items, native = [*older, *items[len(header.snapshots) :]], None
-    if words := _disagreement(header, answer, is_live=departing is not None):
-        await _decide(control, Verdict(False, words))
-        raise NodeError(words)
-    sender, has_arrived = _Sender(sockets, answer, report, native.limit if native else ""), trio.Event()
-    with ungrouped():
+    if message := _negotiation_error(header, answer, is_live=cutover is not None):
+        await _send_result(control, MigrationResult(False, message))
+        raise NodeError(message)
+    sender, has_arrived = _Sender(sockets, answer, report, native.bwlimit if native else ""), trio.Event()
+    with unwrap_exception_groups():
         async with trio.open_nursery() as nursery:
-            if departing:
-                nursery.start_soon(sender.send_running, items, departing, has_arrived)
+            if cutover:
+                nursery.start_soon(sender.send_running, items, cutover, has_arrived)
             elif native and answer.fs == BTRFS:
                 nursery.start_soon(sender.send_streams, native)
             else:
                 nursery.start_soon(sender.send_all, items)
-            verdict = decode_verdict(await _binary(control))
+            result = decode_result(await _binary(control))
             has_arrived.set()
-            if not (departing and verdict.success):
+            if not (cutover and result.success):
                 nursery.cancel_scope.cancel()
-    if not verdict.success:
-        raise NodeError(verdict.message or _GIVEN_UP)
+    if not result.success:
+        raise NodeError(result.message or _ABORTED)
 
 
-def _disagreement(offer: Header, answer: Header, *, is_live: bool) -> str:
+def _negotiation_error(offer: Header, answer: Header, *, is_live: bool) -> str:
     """Return an error message if the sink's header is incompatible with the source's offer, otherwise ""."""
     if is_live and answer.criu != LIVE:
         return "Got no CRIU socket type for live migration"
@@ -177,18 +177,18 @@ def _disagreement(offer: Header, answer: Header, *, is_live: bool) -> str:
 
 
 @asynccontextmanager
-async def _written(volume: Path) -> AsyncIterator[None]:
+async def _synced(volume: Path) -> AsyncIterator[None]:
     """Sync a changing volume before and after an rsync pass that will be repeated.
 
     rsync compares modification times, and a write through mmap updates the time only if the page was clean.
     """
-    await tree.sync(volume)
+    await fsutil.sync(volume)
     yield
-    await tree.sync(volume)
+    await fsutil.sync(volume)
 
 
 @contextmanager
-def limited_pause(size: int = 0) -> Iterator[None]:
+def freeze_timeout(size: int = 0) -> Iterator[None]:
     """Limit how long a container stays frozen for another server, which may be slow or malicious.
 
     Args:
@@ -198,7 +198,7 @@ def limited_pause(size: int = 0) -> Iterator[None]:
     Raises:
         NodeError: The limit was exceeded.
     """
-    limit = _PAUSE_LIMIT + size / _SLOWEST
+    limit = _MAX_FREEZE_SECONDS + size / _MIN_BYTES_PER_SECOND
     with trio.move_on_after(limit) as scope:
         yield
     if scope.cancelled_caught:
@@ -208,12 +208,12 @@ def limited_pause(size: int = 0) -> Iterator[None]:
         )
 
 
-async def _answer(control: Socket) -> Header:
+async def _receive_sink_header(control: Socket) -> Header:
     try:
-        with trio.fail_after(_ANSWER_LIMIT):
+        with trio.fail_after(_HEADER_TIMEOUT):
             return await trio.to_thread.run_sync(decode_header, await _binary(control))
     except trio.TooSlowError:
-        raise NodeError(f"The other server did not send its migration header within {_ANSWER_LIMIT:g} s") from None
+        raise NodeError(f"The other server did not send its migration header within {_HEADER_TIMEOUT:g} s") from None
 
 
 class _Sender:
@@ -222,129 +222,133 @@ class _Sender:
     LXD 5.0.2 enables all rsync features that it knows, whether or not they were offered.
     """
 
-    def __init__(self, sockets: Named, answer: Header, report: Report, limit: str) -> None:
+    def __init__(self, sockets: MigrationSockets, answer: Header, report: ProgressCallback, limit: str) -> None:
         self._sockets = sockets
         self._limit = limit
         self._features = answer.features & rsync.FEATURES
-        self._listed = answer.streams
+        self._btrfs_features = answer.btrfs_features
         self._is_block = answer.fs == BLOCK
         self._report = report
 
-    async def send_all(self, items: Sequence[Item]) -> None:
+    async def send_all(self, items: Sequence[VolumeToSend]) -> None:
         """Send volumes in sequence."""
-        async with self._telling():
+        async with self._report_failure():
             for item in items:
                 await self._send(item)
 
-    async def send_streams(self, native: Native) -> None:
+    async def send_streams(self, native: BtrfsSource) -> None:
         """Send volumes in sequence as incremental btrfs streams."""
-        async with self._telling(), native.opened(self._fits) as streams:
-            if "migration_header" in self._listed:
-                files = Files(await self._sockets.get(FILES), "subvolumes", self._report)
+        async with self._report_failure(), native.open_streams(self._fits) as streams:
+            if "migration_header" in self._btrfs_features:
+                files = FilesystemChannel(await self._sockets.get(FS_SOCKET), "subvolumes", self._report)
                 await files.send(encode_subvolumes([one for one, _stream in streams]))
-                await files.finish()
+                await files.recover()
             for one, stream in streams:
                 name = f"{native.name}/{one.snapshot}".rstrip("/")
-                await Files(await self._sockets.get(FILES), name, self._report).send_all(stream)
+                await FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report).send_all(stream)
 
     def _fits(self, subvolumes: list[Subvolume]) -> bool:
-        return self._listed >= LISTED and len(encode_subvolumes(subvolumes)) <= LARGEST
+        return self._btrfs_features >= BTRFS_FEATURES and len(encode_subvolumes(subvolumes)) <= MAX_MESSAGE_SIZE
 
-    async def send_running(self, items: Sequence[Item], departing: Departing, has_arrived: trio.Event) -> None:
+    async def send_running(self, items: Sequence[VolumeToSend], cutover: LiveCutover, has_arrived: trio.Event) -> None:
         """Send volumes for a live migration: a pre-copy, then the checkpoint and a final pass while frozen."""
-        async with self._telling():
+        async with self._report_failure():
             began = time.time()
             for item in items[:-1]:
                 await self._send(item)
-            changed = await tree.size(items[-1].path, changed_since=began)
-            async with departing() as state:
-                with limited_pause(changed + await tree.size(state)):
-                    await self._send(Item(f"{items[-1].name} (processes)", state), PROCESSES, _SILENCE)
-                    await self._send(replace(items[-1], still=nullcontext), FILES, _SILENCE)
-                with trio.move_on_after(_START_LIMIT):
+            changed = await fsutil.size(items[-1].path, changed_since=began)
+            async with cutover() as state:
+                with freeze_timeout(changed + await fsutil.size(state)):
+                    await self._send(VolumeToSend(f"{items[-1].name} (processes)", state), CRIU_SOCKET, _IDLE_TIMEOUT)
+                    await self._send(replace(items[-1], freeze=nullcontext), FS_SOCKET, _IDLE_TIMEOUT)
+                with trio.move_on_after(_RESTORE_TIMEOUT):
                     await has_arrived.wait()
                     return
-                raise NodeError(f"The other server did not restore the container within {_START_LIMIT:g} s")
+                raise NodeError(f"The other server did not restore the container within {_RESTORE_TIMEOUT:g} s")
 
-    async def _send(self, item: Item, socket: str = FILES, silence: float = math.inf) -> None:
-        async with item.still():
-            files = Files(await self._sockets.get(socket), item.name, self._report, silence)
+    async def _send(self, item: VolumeToSend, socket: str = FS_SOCKET, idle_timeout: float = math.inf) -> None:
+        async with item.freeze():
+            files = FilesystemChannel(await self._sockets.get(socket), item.name, self._report, idle_timeout)
             if self._is_block:
                 await files.send_all(block.read(item.path))
             else:
                 await rsync.send(item.path, files, features=self._features, limit=self._limit)
 
     @asynccontextmanager
-    async def _telling(self) -> AsyncIterator[None]:
+    async def _report_failure(self) -> AsyncIterator[None]:
         """Report any failure in the block to the sink."""
         try:
             yield
         except (DriverError, NodeError) as error:
-            await _decide(await self._sockets.get(CONTROL), Verdict(False, str(error)))
+            await _send_result(await self._sockets.get(CONTROL), MigrationResult(False, str(error)))
             raise
 
 
-async def break_off(sockets: Named, reason: str) -> None:
+async def abort(sockets: MigrationSockets, reason: str) -> None:
     """Abort a migration, sending the reason to the other side."""
-    await _decide(await sockets.get(CONTROL), Verdict(False, reason))
+    await _send_result(await sockets.get(CONTROL), MigrationResult(False, reason))
 
 
-async def _decide(control: Socket, verdict: Verdict) -> None:
+async def _send_result(control: Socket, result: MigrationResult) -> None:
     with suppress(trio.BrokenResourceError):
-        await control.send(encode_verdict(verdict))
+        await control.send(encode_result(result))
         await control.close()
 
 
 class Sink:
     """The receiving side of a migration.
 
-    Call `hear` and `answer`, then `fill` for each volume in the source's order, then `end`. Methods raise NodeError if
-    the source fails or disconnects, and DriverError if a local operation fails.
+    Call `receive_header` and `send_header`, then `receive_files` for each volume in the source's order, then `finish`.
+    Methods raise NodeError if the source fails or disconnects, and DriverError if a local operation fails.
     """
 
-    def __init__(self, sockets: Named, report: Report, *, live: bool = False) -> None:
+    def __init__(self, sockets: MigrationSockets, report: ProgressCallback, *, live: bool = False) -> None:
         """Initialize the sink. With `live`, it accepts a live migration."""
         self._sockets = sockets
         self._report = report
         self._live = live
         self.header = Header()
         self.has_streams = False
-        """Whether the volumes arrive as btrfs streams, to be read with `subvolumes` and `take` instead of `fill`."""
+        """Whether the volumes arrive as btrfs streams, to be read with `subvolumes` and `receive_stream` instead of
+        `receive_files`.
+        """
 
-    async def hear(self) -> Header:
+    async def receive_header(self) -> Header:
         """Wait for the source's migration header and return it."""
         self._control = await self._sockets.get(CONTROL)
         self.header = await trio.to_thread.run_sync(decode_header, await _binary(self._control))
         return self.header
 
-    async def answer(
+    async def send_header(
         self, *, native: bool = False, is_block: bool = False, only: Collection[str] | None = None
     ) -> None:
         """Send the sink's migration header, which selects the transfer method.
 
         Args:
             native: Accept btrfs streams. A live migration always uses rsync, because it needs a final pass.
-            is_block: Expect block volumes, each to be read with `take`.
+            is_block: Expect block volumes, each to be read with `receive_stream`.
             only: For a refresh, the names of the missing snapshots.
         """
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
         self.has_streams = native and self.header.fs == BTRFS and criu != LIVE
-        self._listed = self.header.streams & LISTED if self.has_streams else frozenset()
+        self._listed = self.header.btrfs_features & BTRFS_FEATURES if self.has_streams else frozenset()
         way = BLOCK if is_block else BTRFS if self.has_streams else RSYNC
-        answer = Header(way, taken, features=self._features, streams=self._listed)
+        answer = Header(way, taken, features=self._features, btrfs_features=self._listed)
         if only is not None:
             lacking = tuple(one for one in self.header.snapshots if one.name in only)
             answer = replace(answer, refresh=True, snapshots=lacking)
         await self._control.send(encode_header(answer))
         if taken != criu:
-            raise NodeError(_NOT_ASKED)
+            raise NodeError(_LIVE_NOT_REQUESTED)
 
-    async def fill(self, path: Path, name: str, socket: str = FILES) -> None:
+    async def receive_files(self, path: Path, name: str, socket: str = FS_SOCKET) -> None:
         """Receive the next volume into `path` with rsync, or the checkpoint if `socket` is the CRIU websocket."""
-        files = Files(await self._sockets.get(socket), name, self._report)
+        files = FilesystemChannel(await self._sockets.get(socket), name, self._report)
         has_links = "links" in self._features
-        await self._heeding(partial(rsync.receive, path, files, features=self._features, list_first=has_links))
+        await self._run_until_source_fails(
+            partial(rsync.receive, path, files, features=self._features, list_first=has_links)
+        )
 
     async def subvolumes(self) -> list[Subvolume]:
         """Return the btrfs streams that will follow: the snapshots, oldest first, and then the container.
@@ -359,34 +363,36 @@ class Sink:
         async def read(chunks: AsyncIterator[bytes]) -> None:
             async for chunk in chunks:
                 text.extend(chunk)
-                if len(text) > LARGEST:
-                    raise NodeError(f"The other server's list of subvolumes is more than {LARGEST} bytes")
+                if len(text) > MAX_MESSAGE_SIZE:
+                    raise NodeError(f"The other server's list of subvolumes is more than {MAX_MESSAGE_SIZE} bytes")
 
-        await self.take("subvolumes", read)
+        await self.receive_stream("subvolumes", read)
         found = await trio.to_thread.run_sync(decode_subvolumes, bytes(text))
         if [Subvolume("/", one.snapshot) for one in found if one.path == "/"] != volumes:
             raise NodeError("The other server's list of subvolumes does not match its migration header")
         return found
 
-    async def take(self, name: str, use: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
+    async def receive_stream(self, name: str, use: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
         """Pass the next stream from the source to `use`."""
-        files = Files(await self._sockets.get(FILES), name, self._report)
-        await self._heeding(partial(use, files.chunks()))
+        files = FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report)
+        await self._run_until_source_fails(partial(use, files.chunks()))
 
-    async def _heeding(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_until_source_fails(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work`, aborting it if the source reports a failure."""
-        with ungrouped():
+        with unwrap_exception_groups():
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._heed)
+                nursery.start_soon(self._raise_source_error)
                 await work()
                 nursery.cancel_scope.cancel()
 
-    async def _heed(self) -> None:
-        """Wait for a control message from the source, which during a transfer means failure, and raise it as NodeError."""
-        verdict = decode_verdict(await _binary(self._control))
-        raise NodeError(verdict.message or _GIVEN_UP)
+    async def _raise_source_error(self) -> None:
+        """Wait for a control message from the source, which during a transfer means failure, and raise
+        it as NodeError.
+        """
+        result = decode_result(await _binary(self._control))
+        raise NodeError(result.message or _ABORTED)
 
-    async def end(self) -> None:
+    async def finish(self) -> None:
         """Report success to the source.
 
         For a live migration, also wait until the source has stopped its copy, because a client that moves a container
@@ -397,15 +403,15 @@ class Sink:
         """
         if self.header.criu == LIVE:
             try:
-                await self._control.send(encode_verdict(Verdict(True)))
+                await self._control.send(encode_result(MigrationResult(True)))
             except trio.BrokenResourceError:
-                raise NodeError(BROKEN_OFF) from None
-            socket = await self._sockets.get(PROCESSES)
-            with trio.move_on_after(_END_LIMIT), suppress(trio.EndOfChannel):
+                raise NodeError(TRANSFER_ABORTED) from None
+            socket = await self._sockets.get(CRIU_SOCKET)
+            with trio.move_on_after(_SOURCE_STOP_TIMEOUT), suppress(trio.EndOfChannel):
                 while True:
                     await socket.receive()
         else:
-            await _decide(self._control, Verdict(True))
+            await _send_result(self._control, MigrationResult(True))
 
 
 async def _binary(socket: Socket) -> bytes:

@@ -1,24 +1,24 @@
 """Database records of managed networks."""
 
 from lxdnode.drivers.network.keys import NETWORK
-from lxdnode.node.definitions.records import Definition, Noun, Words
-from lxdnode.node.store.documents import Table
+from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
+from lxdnode.node.store.tables import Table
 
 
-class Network(Definition, frozen=True):
+class Network(ClusterResource, frozen=True):
     """Database record of a managed bridge, keyed by network ID."""
 
 
 KIND = "network"
 NETWORKS = Table("networks", Network, KIND)
-NOUN = Noun(
+NOUN = ResourceType(
     NETWORKS,
     KIND,
     NETWORK,
-    Words(
-        twice="The network already defined on node {member}",
+    ErrorMessages(
+        already_defined="The network already defined on node {member}",
         not_pending="network is not in pending state",
-        missing="Network not defined on nodes: {members}",
-        taken="The network already exists",
+        not_defined_on_members="Network not defined on nodes: {members}",
+        already_exists="The network already exists",
     ),
 )

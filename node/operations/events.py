@@ -15,13 +15,13 @@ import trio
 
 from lxdnode.node.history.history import Gap, History
 from lxdnode.node.operations.operations import Operation
-from lxdnode.raft.changes import Change
-from lxdnode.raft.log import Log
+from lxdnode.raft.fsm.watch import Change
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
 TYPES = ("logging", "operation", "lifecycle")
-QUEUE = 16384
+QUEUE_LIMIT = 16384
 """Maximum queued messages per listener. It is then disconnected, so that it never silently misses an operation's end.
 
 `lxc stop --all` produces about ten messages per container at once. Listeners share the message strings.
@@ -36,7 +36,7 @@ class Listener:
     def __init__(self, types: frozenset[str], local: bool) -> None:
         self.types = types
         self.local = local
-        self._send, self._receive = trio.open_memory_channel[str](QUEUE)
+        self._send, self._receive = trio.open_memory_channel[str](QUEUE_LIMIT)
 
     def __aiter__(self) -> trio.MemoryReceiveChannel[str]:
         return self._receive
@@ -74,14 +74,14 @@ class Events:
         self._loop = trio.lowlevel.current_trio_token()
         listener = Listener(types - {"lifecycle"} if local else types, local)
         self._listeners.add(listener)
-        self._tell()
+        self._notify_changed()
         try:
             yield listener
         finally:
             self._listeners.discard(listener)
-            self._tell()
+            self._notify_changed()
 
-    def _tell(self) -> None:
+    def _notify_changed(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
 
@@ -105,15 +105,15 @@ class Events:
                 self._loop.run_sync_soon(self._publish, "logging", metadata | {"context": context})
         return record
 
-    def pass_on(self, member: int, type: str, timestamp: str, metadata: Any) -> None:
+    def relay(self, member: int, type: str, timestamp: str, metadata: Any) -> None:
         """Relay an event received from another member to this member's clients."""
         message = {"type": type, "timestamp": timestamp, "metadata": metadata, "node": member}
-        self._tell_all(type, message, remote=True)
+        self._broadcast(type, message, remote=True)
 
     def _publish(self, type: str, metadata: Any) -> None:
-        self._tell_all(type, {"type": type, "timestamp": datetime.now(UTC), "metadata": metadata})
+        self._broadcast(type, {"type": type, "timestamp": datetime.now(UTC), "metadata": metadata})
 
-    def _tell_all(self, type: str, message: dict[str, Any], remote: bool = False) -> None:
+    def _broadcast(self, type: str, message: dict[str, Any], remote: bool = False) -> None:
         """Send an event to all listeners that have subscribed to its type."""
         text = ""
         for listener in [one for one in self._listeners if type in one.types and not (remote and one.local)]:
@@ -121,11 +121,11 @@ class Events:
             if not listener.offer(text):
                 self._listeners.discard(listener)
 
-    async def follow(self, history: History, log: Log) -> None:
+    async def follow(self, history: History, log: RaftNode) -> None:
         """Publish the lifecycle events of each transaction as it is applied, until cancelled."""
         async for item in history.replay(log, log.state.index):
             for message in lifecycle(item):
-                self._tell_all("lifecycle", message)
+                self._broadcast("lifecycle", message)
 
 
 def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator[dict[str, Any]]:

@@ -12,15 +12,15 @@ from typing import Any, Literal
 import structlog
 import trio
 
-from lxdnode.node.errors import Invalid, NotFound, Unavailable, cause, is_fault, words_of
-from lxdnode.node.members.callers import Caller, asking
+from lxdnode.node.auth.identity import Caller, current_requestor
+from lxdnode.node.errors import Invalid, NotFound, Unavailable, error_message, first_exception, is_internal_error
+from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
 from lxdnode.node.operations import cancellation
 from lxdnode.node.store.store import in_doubt
-from lxdnode.node.wire.sockets import Sockets, new_secret
 
 logger = structlog.get_logger(__name__)
 
-KEPT = 5.0
+LISTED_SECONDS = 5.0
 """Seconds for which a finished operation is still listed, as in LXD."""
 RESULTS_BUDGET = 8 << 20
 """Memory budget in bytes for finished operations that can still be read by ID (about 3000 of them).
@@ -44,7 +44,7 @@ Run = Callable[["Operation"], Awaitable[None]]
 Publish = Callable[["Operation"], None]
 
 
-def _known_as_instances(resources: Resources) -> Resources:
+def _with_instances(resources: Resources) -> Resources:
     """Add an `instances` entry that mirrors an operation's `containers` resources, for newer clients."""
     if not resources or "containers" not in resources:
         return resources
@@ -62,9 +62,9 @@ class Operation:
         description: str,
         resources: Resources,
         metadata: Mapping[str, Any] | None,
-        sockets: Sockets | None,
+        sockets: OperationWebsockets | None,
         may_cancel: bool,
-        author: str,
+        requestor: str,
         caller: Caller | None,
         publish: Publish,
     ) -> None:
@@ -74,7 +74,7 @@ class Operation:
         self.resources = resources
         self.metadata = metadata
         self.sockets = sockets
-        self.author = author
+        self.author = requestor
         self.caller = caller
         self.status = PENDING
         self.err = ""
@@ -99,7 +99,9 @@ class Operation:
         return self.kind == "token" or (self._cancellation.allowed and not self.is_final)
 
     def has_secret(self, secret: str) -> bool:
-        """Return whether `secret` matches the one in the operation's metadata, which grants untrusted clients access."""
+        """Return whether `secret` matches the one in the operation's metadata, which grants untrusted
+        clients access.
+        """
         known = (self.metadata or {}).get("secret", "")
         return bool(known) and secrets.compare_digest(known.encode(), secret.encode())
 
@@ -113,7 +115,7 @@ class Operation:
             "updated_at": self.updated_at,
             "status": STATUSES[self.status],
             "status_code": self.status,
-            "resources": _known_as_instances(self.resources),
+            "resources": _with_instances(self.resources),
             "metadata": self.metadata,
             "may_cancel": self.may_cancel,
             "err": self.err,
@@ -164,7 +166,7 @@ class Operation:
         """Run the operation's work and set its final status. Errors are stored in `err`; only trio.Cancelled
         propagates.
         """
-        asking.set(self.author)
+        current_requestor.set(self.author)
         in_doubt.set(lambda error: self._end(FAILURE, str(error)))
         cancellation.current.set(self._cancellation)
         try:
@@ -172,18 +174,18 @@ class Operation:
             self._end(SUCCESS)
             logger.info("operation ended", **self._summary())
         except Exception as error:
-            found = cause(error)
+            found = first_exception(error)
             # By status, not by type: the work may have wrapped the exception in its own.
-            if self.status == CANCELLING and not is_fault(found):
+            if self.status == CANCELLING and not is_internal_error(found):
                 # Clients take an empty `err` for success, and `lxc move` would then delete the source.
                 self._end(CANCELLED, "" if self.kind == "token" else cancellation.CANCELLED_MESSAGE)
                 logger.info("operation cancelled", **self._summary())
                 for note in getattr(found, "__notes__", ()):
                     logger.warning("cancelled operation was not rolled back completely", **self._summary(), why=note)
                 return
-            fault = {"exc_info": error} if is_fault(found) else {}
+            fault = {"exc_info": error} if is_internal_error(found) else {}
             names = [url.rpartition("/")[2] for url in self._summary()["objects"]]
-            self._end(FAILURE, words_of(found, " ".join([self.description, *names])))
+            self._end(FAILURE, error_message(found, " ".join([self.description, *names])))
             logger.warning("operation failed", **self._summary(), why=self.err, **fault)
         except trio.Cancelled:
             # The daemon is shutting down. Tell the clients that are waiting.
@@ -245,10 +247,10 @@ class Operations:
         run: Run | None = None,
         resources: Resources = None,
         metadata: Mapping[str, Any] | None = None,
-        sockets: Sockets | None = None,
+        sockets: OperationWebsockets | None = None,
         cancel: bool = False,
         deferred_cancel: bool = False,
-        author: str = "",
+        requestor: str = "",
         caller: Caller | None = None,
     ) -> Operation:
         """Create an operation and start it immediately.
@@ -259,7 +261,7 @@ class Operations:
             sockets: Websockets of the operation. The caller must put their secrets into `metadata`.
             cancel: Let a client interrupt `run` at any point. `run` must then roll back.
             deferred_cancel: Let a client cancel, taking effect only at the cancellation points in `run`.
-            author: The requestor.
+            requestor: The requestor.
             caller: The operation's secrets are valid only while this caller is trusted.
         """
         if kind == "token" and metadata is None:
@@ -273,7 +275,7 @@ class Operations:
             metadata,
             sockets,
             cancel or deferred_cancel,
-            author,
+            requestor,
             caller,
             self._publish,
         )
@@ -282,13 +284,13 @@ class Operations:
         self._known[id] = operation
         self._publish(operation)
         operation.begin()
-        self._nursery.start_soon(self._live, operation, run)
+        self._nursery.start_soon(self._run_and_expire, operation, run)
         return operation
 
-    async def _live(self, operation: Operation, run: Run | None) -> None:
+    async def _run_and_expire(self, operation: Operation, run: Run | None) -> None:
         try:
             await operation.perform(run)
-            await trio.sleep(KEPT)
+            await trio.sleep(LISTED_SECONDS)
         finally:
             del self._known[operation.id]
         if operation.kind != "token":
@@ -304,22 +306,24 @@ class Operations:
             _, (_, freed) = self._results.popitem(last=False)
             self._results_size -= freed
 
-    async def carry_out(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def run_synchronous(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run the work of a synchronous request in the background, wait for it, and propagate its exception.
 
         Raises:
             Unavailable: The outcome of a transaction is still unknown. The work continues in the background.
         """
-        told, failures = trio.Event(), list[Exception]()
+        finished, failures = trio.Event(), list[Exception]()
 
         def fail(error: Exception) -> None:
-            if told.is_set():
-                fault = {"exc_info": error} if is_fault(cause(error)) else {}
+            if finished.is_set():
+                fault = {"exc_info": error} if is_internal_error(first_exception(error)) else {}
                 logger.warning(
-                    "background work failed after the response was sent", why=words_of(cause(error)), **fault
+                    "background work failed after the response was sent",
+                    why=error_message(first_exception(error)),
+                    **fault,
                 )
             failures.append(error)
-            told.set()
+            finished.set()
 
         async def run() -> None:
             in_doubt.set(fail)
@@ -330,10 +334,10 @@ class Operations:
             except trio.Cancelled:
                 fail(Unavailable("the daemon was shut down"))
                 raise
-            told.set()
+            finished.set()
 
         self._nursery.start_soon(run)
-        await told.wait()
+        await finished.wait()
         if failures:
             raise failures[0]
 
@@ -358,12 +362,12 @@ class Operations:
         """Return the token operations that have been neither revoked nor used."""
         return [one for one in self.all() if one.kind == "token" and one.status == RUNNING]
 
-    def is_over(self, id: str) -> bool:
+    def is_from_previous_run(self, id: str) -> bool:
         """Return whether an operation ID was issued by an earlier run of this member's daemon."""
         parsed = parse_id(id)
         return parsed is not None and parsed[0] == self._member and parsed[1] < self._incarnation
 
-    def belong_to(self, member: int, incarnation: int) -> None:
+    def set_identity(self, member: int, incarnation: int) -> None:
         """Set the member ID and incarnation for new operation IDs, e.g. after joining or leaving a cluster.
 
         Running operations keep their IDs and can still be found.
@@ -383,7 +387,7 @@ def operation_id(member: int, incarnation: int) -> str:
     of member ID, 32 of incarnation and a 10-bit checksum.
     """
     noise, more = secrets.randbits(60), secrets.randbits(4)
-    low = (more << 58) | (member << 42) | (incarnation << 10) | _check(noise, more, member, incarnation)
+    low = (more << 58) | (member << 42) | (incarnation << 10) | _checksum(noise, more, member, incarnation)
     high = (noise >> 12 << 16) | (4 << 12) | (noise & 0xFFF)
     return str(uuid.UUID(int=(high << 64) | (2 << 62) | low))
 
@@ -399,19 +403,19 @@ def parse_id(id: str) -> tuple[int, int] | None:
     high, low = parsed.int >> 64, parsed.int & (2**62 - 1)
     noise = (high >> 16 << 12) | (high & 0xFFF)
     more, member, incarnation = low >> 58, low >> 42 & 0xFFFF, low >> 10 & 0xFFFFFFFF
-    return (member, incarnation) if low & 0x3FF == _check(noise, more, member, incarnation) else None
+    return (member, incarnation) if low & 0x3FF == _checksum(noise, more, member, incarnation) else None
 
 
-def lost(id: str, words: str) -> dict[str, Any]:
+def lost_operation(id: str, message: str) -> dict[str, Any]:
     """Return a failed operation object for an operation whose member restarted or became unreachable.
 
     A 404 would leave the client waiting for a final event that never comes.
     """
     gone = Operation(id, "task", "", None, None, None, False, "", None, lambda operation: None)
-    gone.status, gone.err = FAILURE, words
+    gone.status, gone.err = FAILURE, message
     return gone.render()
 
 
-def _check(noise: int, more: int, member: int, incarnation: int) -> int:
+def _checksum(noise: int, more: int, member: int, incarnation: int) -> int:
     text = f"{noise:x}/{more:x}/{member:x}/{incarnation:x}".encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=2).digest(), "big") & 0x3FF

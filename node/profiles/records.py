@@ -1,6 +1,6 @@
 """Database records of profiles. Devices refer to pools and networks by name, as clients write them."""
 
-from lxdnode.node.store.documents import Record, Table
+from lxdnode.node.store.tables import Record, Table
 
 
 class Profile(Record, frozen=True):

@@ -68,7 +68,7 @@ def has_startup(schedule: str) -> bool:
     return _STARTUP in _entries(schedule)
 
 
-def most_per_hour(schedule: str) -> int:
+def max_per_hour(schedule: str) -> int:
     """Return an upper bound on the number of snapshots that a schedule takes per hour, or 0 if it is invalid."""
     try:
         check_schedule(schedule)

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import structlog
 import trio
 
-from lxdnode.raft.changes import Reset
-from lxdnode.raft.log import Log
+from lxdnode.raft.fsm.watch import Reset
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
@@ -32,13 +32,13 @@ class Reconciler:
     reconcile: Callable[[str], Awaitable[None]]
 
 
-class Loop:
+class ReconcileLoop:
     """Runs reconcilers. Each handles one object at a time, so an object is never reconciled concurrently."""
 
     def __init__(self, reconcilers: Sequence[Reconciler]) -> None:
         self._reconcilers = reconcilers
 
-    async def run(self, log: Log) -> None:
+    async def run(self, log: RaftNode) -> None:
         """Watch the database and run the reconcilers, until cancelled."""
         async with trio.open_nursery() as nursery:
             for reconciler in self._reconcilers:
@@ -47,20 +47,20 @@ class Loop:
 
 class _Queue:
     def __init__(self, reconciler: Reconciler) -> None:
-        self._kind = reconciler
+        self._reconciler = reconciler
         self._due: dict[str, float] = {}
         self._delays: dict[str, float] = {}
         self._changed = trio.Event()
 
-    async def run(self, log: Log) -> None:
-        async with trio.open_nursery() as nursery, log.watch(self._kind.table) as changes:
-            self._add(self._kind.ids())
+    async def run(self, log: RaftNode) -> None:
+        async with trio.open_nursery() as nursery, log.watch(self._reconciler.table) as changes:
+            self._add(self._reconciler.ids())
             nursery.start_soon(self._work)
             async for change in changes:
                 if isinstance(change, Reset):
-                    self._add(self._kind.ids())
+                    self._add(self._reconciler.ids())
                 else:
-                    self._add(name for table, _group, name in change.keys if table == self._kind.table)
+                    self._add(name for table, _group, name in change.keys if table == self._reconciler.table)
 
     def _add(self, ids: Iterable[str]) -> None:
         for id in ids:
@@ -72,12 +72,16 @@ class _Queue:
         while True:
             id = await self._next()
             try:
-                await self._kind.reconcile(id)
+                await self._reconciler.reconcile(id)
             except Exception as error:
                 # Retry on any error: one object must not stop the others from being reconciled.
                 delay = min(self._delays.get(id, _FIRST_DELAY) * 2, _LAST_DELAY)
                 logger.warning(
-                    "reconciliation failed; will retry", table=self._kind.table, id=id, error=str(error), retry_in=delay
+                    "reconciliation failed; will retry",
+                    table=self._reconciler.table,
+                    id=id,
+                    error=str(error),
+                    retry_in=delay,
                 )
                 self._delays[id] = delay
                 self._due.setdefault(id, trio.current_time() + delay)

@@ -8,22 +8,22 @@ from typing import Any
 import trio
 
 from lxdnode.node.errors import Forbidden, Invalid
-from lxdnode.node.members.rules import is_clustered, move
-from lxdnode.node.node import Node
+from lxdnode.node.members.db import is_clustered, set_address
 from lxdnode.node.server.endpoints import Listener
-from lxdnode.node.settings import rules
+from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import (
     ADDRESS,
     CLUSTER_ADDRESS,
     DEBUG_ADDRESS,
     PASSWORD,
+    default_to_loopback,
     hash_password,
     matches_password,
-    on_loopback,
     with_port,
 )
 from lxdnode.node.settings.settings import effective, value_of
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
 
 
 class Configuration:
@@ -37,7 +37,7 @@ class Configuration:
         self,
         values: Mapping[str, Any],
         replace: bool,
-        author: str,
+        requestor: str,
         request: str,
         transaction: str | None = None,
         check: Callable[[View], None] = lambda _view: None,
@@ -55,43 +55,43 @@ class Configuration:
         hashed = (
             await trio.to_thread.run_sync(hash_password, password) if isinstance(password, str) and password else ""
         )
-        stored = rules.check(values, hashed)
+        stored = setting_db.check(values, hashed)
 
-        def rule(draft: Draft) -> None:
-            check(draft)
-            self._write(draft, values, hashed, replace)
+        def rule(tx: Tx) -> None:
+            check(tx)
+            self._write(tx, values, hashed, replace)
 
         async with self._node.locks.hold("configuration", request), self._listening(stored, replace):
-            await self._node.store.transact(rule, author=author, request=request, transaction=transaction)
+            await self._node.store.transact(rule, requestor=requestor, request=request, transaction=transaction)
 
     @asynccontextmanager
     async def _listening(self, stored: Mapping[str, str], replace: bool) -> AsyncIterator[None]:
         """Rebind the listener to the new configuration's addresses, and revert that if the block fails."""
         before = self._node.settings.all()
         after = stored if replace else {**before, **stored}
-        moves = rules.listened(before) != rules.listened(after)
+        moves = setting_db.listen_addresses(before) != setting_db.listen_addresses(after)
         if moves:
             if is_clustered(self._node.store.view()):
-                rules.advertised(after)
-            await self._listener.listen(rules.listened(after))
+                setting_db.advertised_address(after)
+            await self._listener.listen(setting_db.listen_addresses(after))
         try:
             debug, old = (with_port(one.get(DEBUG_ADDRESS, "")) for one in (after, before))
             if debug and debug != old:
-                await trio.to_thread.run_sync(_check_free, debug, old.rpartition(":")[2])
+                await trio.to_thread.run_sync(_check_bindable, debug, old.rpartition(":")[2])
             yield
         except BaseException:
             if moves:
                 with trio.CancelScope(shield=True):
-                    await self._listener.listen(rules.listened(before))
+                    await self._listener.listen(setting_db.listen_addresses(before))
             raise
 
-    def _write(self, draft: Draft, values: Mapping[str, Any], hashed: str, replace: bool) -> None:
+    def _write(self, tx: Tx, values: Mapping[str, Any], hashed: str, replace: bool) -> None:
         member = self._node.member
-        changed = rules.change(draft, member, values, hashed, replace)
-        if changed & {ADDRESS, CLUSTER_ADDRESS} and is_clustered(draft):
-            move(draft, member, rules.advertised(effective(draft, member)))
+        changed = setting_db.change(tx, member, values, hashed, replace)
+        if changed & {ADDRESS, CLUSTER_ADDRESS} and is_clustered(tx):
+            set_address(tx, member, setting_db.advertised_address(effective(tx, member)))
 
-    async def admit(self, password: str, *, is_trusted: bool) -> Callable[[View], None]:
+    async def authorize(self, password: str, *, is_trusted: bool) -> Callable[[View], None]:
         """Authorize a client that is already trusted or knows the trust password.
 
         Returns:
@@ -113,21 +113,21 @@ class Configuration:
         return check
 
 
-def _check_free(address: str, own: str) -> None:
+def _check_bindable(address: str, current_port: str) -> None:
     """Check that the debug server will be able to bind an address. This call blocks.
 
     Args:
-        own: The port that the debug server currently uses.
+        current_port: The port that the debug server currently uses.
 
     Raises:
         Invalid: The address cannot be bound.
     """
-    host, _colon, port = on_loopback(address).rpartition(":")
+    host, _colon, port = default_to_loopback(address).rpartition(":")
     family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     try:
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((host.strip("[]"), 0 if port == own else int(port)))
+            probe.bind((host.strip("[]"), 0 if port == current_port else int(port)))
             probe.listen()
     except OSError as error:
         raise Invalid(f"{DEBUG_ADDRESS}: cannot listen on {address}: {error.strerror}") from None

@@ -10,25 +10,25 @@ import structlog
 import trio
 
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.members import rules
+from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import CLUSTERS, Member
-from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.settings.db import listen_addresses
 from lxdnode.node.settings.keys import ADDRESS_KEYS
 from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.settings.rules import listened
-from lxdnode.node.store.documents import Draft, View
-from lxdnode.node.wire import keypair
-from lxdnode.node.wire.keypair import KeyPair
-from lxdnode.node.wire.waiting import ungrouped
-from lxdnode.raft.log import Log
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.tls import keypair
+from lxdnode.node.tls.keypair import KeyPair
+from lxdnode.node.trio_util import unwrap_exception_groups
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
 DAY = 24 * 3600.0
-_AGAIN = 60.0
+_RETRY_INTERVAL = 60.0
 """Seconds before retrying a failed key rotation. No event signals that offline members are back."""
-_ANSWER_LIMIT = 5.0
+_CONFIRM_TIMEOUT = 5.0
 """Seconds for a member to confirm that it has stored a new key."""
 _SHARED = "shared-keys"
 
@@ -51,7 +51,7 @@ class Listener(Protocol):
             NodeError: An address cannot be bound. The previous addresses stay in use.
         """
 
-    def show(self, pair: KeyPair, own: KeyPair) -> None:
+    def set_certificates(self, pair: KeyPair, own: KeyPair) -> None:
         """Present `pair` on new connections, and `own` to members that request this member's own certificate."""
 
 
@@ -62,10 +62,10 @@ class Endpoints:
         self._node = node
         self._listener = listener
 
-    def show(self, pair: KeyPair) -> None:
+    def set_certificate(self, pair: KeyPair) -> None:
         """Switch the server certificate for new connections."""
-        self._node.shown = pair
-        self._listener.show(pair, self._node.own)
+        self._node.server_keypair = pair
+        self._listener.set_certificates(pair, self._node.client_keypair)
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers for the listen addresses and the cluster certificate."""
@@ -88,7 +88,7 @@ class Endpoints:
 
         Skipped while this server is joining, because its settings are not in the new database yet.
         """
-        found = rules.find_member(self._node.store.view(), self._node.member)
+        found = member_db.find_member(self._node.store.view(), self._node.member)
         if key not in ADDRESS_KEYS or found is None or found.phase == "joining":
             return
         async with self._node.locks.hold("configuration", "listen"):
@@ -100,7 +100,7 @@ class Endpoints:
         Raises:
             NodeError: An address could not be bound. The last failure is reported.
         """
-        listener, wanted = self._listener, listened(self._node.settings.all())
+        listener, wanted = self._listener, listen_addresses(self._node.settings.all())
         failed: NodeError | None = None
         for address in wanted:
             try:
@@ -117,26 +117,26 @@ class Endpoints:
     async def reconcile_certificate(self, _id: str) -> None:
         """Save and present the cluster key pair from the database if it has changed."""
         node = self._node
-        pair = rules.shown_pair(node.store.view())
+        pair = member_db.cluster_keypair(node.store.view())
         if pair is None:
             return
         if keypair.load(node.directory, "cluster") != pair:
             keypair.save(node.directory, "cluster", pair)
-        if node.shown != pair:
-            self.show(pair)
+        if node.server_keypair != pair:
+            self.set_certificate(pair)
 
-    async def replace_shared(self, pair: KeyPair, author: str, request: str) -> None:
+    async def replace_cluster_keypair(self, pair: KeyPair, requestor: str, request: str) -> None:
         """Replace the cluster certificate. This member switches at once, and the others when they apply the change."""
 
-        def rule(draft: Draft) -> None:
-            rules.check_no_members_key(draft, pair)
-            rules.check_upgraded(rules.members(draft))
-            rules.show(draft, pair)
+        def rule(tx: Tx) -> None:
+            member_db.check_not_member_key(tx, pair)
+            member_db.check_upgraded(member_db.members(tx))
+            member_db.set_cluster_keypair(tx, pair)
 
-        await self._node.store.transact(rule, author=author, request=request)
+        await self._node.store.transact(rule, requestor=requestor, request=request)
         await self.reconcile_certificate(CLUSTERS.name)
 
-    async def replace_own(self, pair: KeyPair, author: str, request: str) -> None:
+    async def replace_member_keypair(self, pair: KeyPair, requestor: str, request: str) -> None:
         """Rotate this member's own key pair.
 
         All members must learn the new key first, or they could no longer connect. Both keys stay valid until the new
@@ -147,23 +147,23 @@ class Endpoints:
         """
         node = self._node
         async with node.locks.hold("certificate", request):
-            self._check_all_there(node.store.view())
-            self._finish_own()
-            await self._announce(pair, author, request)
+            self._check_all_online(node.store.view())
+            self._finish_rotation()
+            await self._announce(pair, requestor, request)
             try:
                 await self._await_others()
                 keypair.stage(node.directory, "server", pair)
             except Exception:
-                await self._announce(None, author, request)  # The unused key must not authenticate as this member.
+                await self._announce(None, requestor, request)  # The unused key must not authenticate as this member.
                 raise
             keypair.commit(node.directory, "server")
             self._use(pair)
-            node.log.await_new_links()  # Existing connections break when the old key is revoked.
+            node.log.expect_reconnect()  # Existing connections break when the old key is revoked.
             await node.store.transact(
-                lambda draft: rules.take_key(draft, node.member, pair), author=author, request=request
+                lambda tx: member_db.activate_key(tx, node.member, pair), requestor=requestor, request=request
             )
 
-    def _finish_own(self) -> None:
+    def _finish_rotation(self) -> None:
         """Complete an interrupted key rotation before a new one starts.
 
         The next daemon start would activate the half-installed key, so its announcement must not be overwritten.
@@ -172,7 +172,7 @@ class Endpoints:
             OSError: The key files cannot be written.
         """
         node = self._node
-        found = rules.find_member(node.store.view(), node.member)
+        found = member_db.find_member(node.store.view(), node.member)
         if found is None or not found.next_fingerprint:
             return
         if (pair := keypair.load(node.directory, "server")) and pair.fingerprint == found.next_fingerprint:
@@ -180,56 +180,59 @@ class Endpoints:
 
     def _use(self, own: KeyPair) -> None:
         node = self._node
-        node.own = own
-        self.show(node.shown if rules.is_clustered(node.store.view()) else own)
+        node.client_keypair = own
+        self.set_certificate(node.server_keypair if member_db.is_clustered(node.store.view()) else own)
 
-    async def keep_key_apart(self, own: Log) -> None:
+    async def rotate_shared_key(self, raft: RaftNode) -> None:
         """Rotate this member's own key if it is or was also the cluster key, as on a first member of older versions.
 
         Every current and removed member has that key and could impersonate this member, even after the cluster
         certificate is replaced.
         """
-        node, shared = self._node, self._note_shared()
-        while rules.is_clustered(node.store.view()) and shared & self._own_keys():
-            before = self._numbers()
+        node, shared = self._node, self._record_shared_keys()
+        while member_db.is_clustered(node.store.view()) and shared & self._own_keys():
+            before = self._member_ids()
             try:
-                await self.replace_own(keypair.make(), f"member:{node.member}", "rotate member key")
+                await self.replace_member_keypair(keypair.generate(), f"member:{node.member}", "rotate member key")
             except NodeError as error:
                 logger.warning("this member's own key is still the cluster's", why=str(error))
-                with trio.move_on_after(_AGAIN):  # Retry early if the offline member is removed.
-                    await own.until(partial(self._are_others, before))
+                with trio.move_on_after(_RETRY_INTERVAL):  # Retry early if the offline member is removed.
+                    await raft.wait_until(partial(self._members_changed, before))
             except OSError as error:  # The key may be half installed and must stay announced, so do not retry.
                 logger.warning(
                     "this member's own key is still the cluster's", why=f"{error}. Fix the problem and restart lxd-node"
                 )
                 return
 
-    def _note_shared(self) -> set[str]:
+    def _record_shared_keys(self) -> set[str]:
         """Record and return the fingerprints of this member's keys that other members also hold."""
         node = self._node
-        shared = set(node.notes.names(_SHARED))
-        if rules.is_clustered(node.store.view()):
-            pairs: list[KeyPair | None] = [node.shown]
+        shared = set(node.local_state.names(_SHARED))
+        if member_db.is_clustered(node.store.view()):
+            pairs: list[KeyPair | None] = [node.server_keypair]
             with suppress(OSError):  # May write, to complete an interrupted save.
                 pairs.append(keypair.load(node.directory, "cluster"))
-            if any(pair and keypair.have_one_key(pair.certificate, node.own.certificate) for pair in pairs):
-                shared.add(node.own.fingerprint)
+            if any(pair and keypair.have_same_key(pair.certificate, node.client_keypair.certificate) for pair in pairs):
+                shared.add(node.client_keypair.fingerprint)
                 with suppress(OSError):  # A full disk must not crash the daemon.
-                    node.notes.put(_SHARED, node.own.fingerprint, _Shared())
+                    node.local_state.put(_SHARED, node.client_keypair.fingerprint, _Shared())
         return shared
 
     def _own_keys(self) -> set[str]:
-        """Return the fingerprints of the key in use and the key in the member record. A failed rotation can split them."""
-        found = rules.find_member(self._node.store.view(), self._node.member)
-        return {self._node.own.fingerprint, found.fingerprint if found else ""}
+        """Return the fingerprints of the key in use and the key in the member record.
 
-    def _numbers(self) -> list[int]:
-        return [member.number for member in rules.members(self._node.store.view())]
+        A failed rotation can split them.
+        """
+        found = member_db.find_member(self._node.store.view(), self._node.member)
+        return {self._node.client_keypair.fingerprint, found.fingerprint if found else ""}
 
-    def _are_others(self, before: list[int]) -> bool:
-        return self._numbers() != before
+    def _member_ids(self) -> list[int]:
+        return [member.number for member in member_db.members(self._node.store.view())]
 
-    async def part_keys(self) -> None:
+    def _members_changed(self, before: list[int]) -> bool:
+        return self._member_ids() != before
+
+    async def separate_keys(self) -> None:
         """Ensure that this member's key differs from the cluster key before the first joining server receives the
         latter.
 
@@ -242,32 +245,34 @@ class Endpoints:
             # The cluster bootstrap or another join may be rotating it.
             async with self._node.locks.hold("cluster", "accept"):
                 if self._is_alone_with_one_key():
-                    await self.replace_own(keypair.make(), f"member:{self._node.member}", "rotate member key")
+                    await self.replace_member_keypair(
+                        keypair.generate(), f"member:{self._node.member}", "rotate member key"
+                    )
 
     def _is_alone_with_one_key(self) -> bool:
         view = self._node.store.view()
-        keys = [member.fingerprint for member in rules.members(view)]
-        return rules.is_clustered(view) and keys == [self._node.shown.fingerprint]
+        keys = [member.fingerprint for member in member_db.members(view)]
+        return member_db.is_clustered(view) and keys == [self._node.server_keypair.fingerprint]
 
-    async def _announce(self, pair: KeyPair | None, author: str, request: str) -> None:
-        def rule(draft: Draft) -> None:
+    async def _announce(self, pair: KeyPair | None, requestor: str, request: str) -> None:
+        def rule(tx: Tx) -> None:
             if pair is not None:
-                rules.check_own_key(draft, self._node.member, pair.certificate)
+                member_db.check_own_key(tx, self._node.member, pair.certificate)
             # If the last rotation failed at its final step, the key in use is still recorded only as the next key.
-            rules.take_key(draft, self._node.member, self._node.own)
-            rules.announce_key(draft, self._node.member, pair.fingerprint if pair else "")
+            member_db.activate_key(tx, self._node.member, self._node.client_keypair)
+            member_db.announce_key(tx, self._node.member, pair.fingerprint if pair else "")
 
-        await self._node.store.transact(rule, author=author, request=request)
+        await self._node.store.transact(rule, requestor=requestor, request=request)
 
-    def _check_all_there(self, view: View) -> None:
+    def _check_all_online(self, view: View) -> None:
         there = {*self._node.members.reachable(), self._node.member}
-        away = [member.name for member in rules.members(view) if member.number not in there]
+        away = [member.name for member in member_db.members(view) if member.number not in there]
         if away:
             raise Unavailable(
                 f"Nothing was changed: {', '.join(away)} must know the new key before it is used. Start these "
                 "members, or remove them"
             )
-        older = [member.name for member in rules.members(view) if not member.proves_itself]
+        older = [member.name for member in member_db.members(view) if not member.presents_own_key]
         if older:
             raise Unavailable(
                 f"Nothing was changed: {', '.join(older)} must be upgraded first, because the installed version "
@@ -282,32 +287,35 @@ class Endpoints:
         Raises:
             NodeError: A member did not confirm.
         """
-        with ungrouped():
+        with unwrap_exception_groups():
             async with trio.open_nursery() as nursery:
-                for other in rules.members(self._node.store.view()):
+                for other in member_db.members(self._node.store.view()):
                     if other.number != self._node.member:
-                        nursery.start_soon(self._ask, other)
+                        nursery.start_soon(self._confirm_persisted, other)
 
-    async def _ask(self, other: Member) -> None:
+    async def _confirm_persisted(self, other: Member) -> None:
         try:
-            with trio.fail_after(_ANSWER_LIMIT):
-                answer = await self._node.peers.request(other.number, "GET", "/internal/kept")
+            with trio.fail_after(_CONFIRM_TIMEOUT):
+                response = await self._node.peers.request(other.number, "GET", "/internal/kept")
                 # An older version. Any response to this request implies that it has applied the change.
-                if answer.status == 404:
-                    answer = await self._node.peers.request(other.number, "GET", "/1.0/cluster")
-                answer.metadata()
+                if response.status == 404:
+                    response = await self._node.peers.request(other.number, "GET", "/1.0/cluster")
+                response.metadata()
         except trio.TooSlowError:
             raise Unavailable(
                 f"Nothing was changed: {other.name} is not responding. Restart it, or remove it"
             ) from None
 
-    async def warn(self, _log: Log) -> None:
+    async def warn_about_expiry(self, _log: RaftNode) -> None:
         """Log a daily warning for certificates that have expired or soon will.
 
         The cluster keeps working with them, but clients may reject them.
         """
         while True:
-            for what, pair in (("the cluster's", self._node.shown), ("this member's own", self._node.own)):
+            for what, pair in (
+                ("the cluster's", self._node.server_keypair),
+                ("this member's own", self._node.client_keypair),
+            ):
                 if (state := keypair.validity(pair.certificate)) != keypair.VALID:
                     logger.warning("a certificate must be replaced", certificate=what, state=state)
             await trio.sleep(DAY)

@@ -80,7 +80,7 @@ def _own_address(value: str) -> None:
         raise ValueError("Wildcard addresses aren't allowed")
 
 
-def _retired(default: str) -> Callable[[str], None]:
+def _deprecated(default: str) -> Callable[[str], None]:
     def check(value: str) -> None:
         if value not in ("", default):
             raise ValueError("deprecated: use storage pool configuration")
@@ -88,7 +88,7 @@ def _retired(default: str) -> Callable[[str], None]:
     return check
 
 
-_RETIRED = {
+_DEPRECATED = {
     "lvm_fstype": "ext4",
     "lvm_mount_options": "discard",
     "lvm_thinpool_name": "LXDThinPool",
@@ -218,7 +218,7 @@ SERVER_KEYS = Table(
             extension="maas_network",
             doc="Name of this member in MAAS, if different from the host name",
         ),
-        *(Key(f"storage.{name}", _retired(default), default) for name, default in _RETIRED.items()),
+        *(Key(f"storage.{name}", _deprecated(default), default) for name, default in _DEPRECATED.items()),
     ],
 )
 BOOLEAN_KEYS = frozenset({"backups.trusted", "core.https_allowed_credentials", "images.auto_update_cached"})
@@ -262,7 +262,7 @@ def with_port(address: str, default: int = 8443) -> str:
     return f"{host}:{port}" if colon and port else f"{host}:{default}"
 
 
-def on_loopback(address: str) -> str:
+def default_to_loopback(address: str) -> str:
     """Return the debug server's host:port, using 127.0.0.1 if the address has no host."""
     return f"127.0.0.1{address}" if address.startswith(":") else address
 
@@ -289,10 +289,10 @@ def normalise(name: str, value: str) -> str:
 
 def render(config: Mapping[str, str]) -> dict[str, str | bool]:
     """Render the server configuration for GET /1.0, omitting defaults and showing the password as `true`."""
-    shown: dict[str, str | bool] = {}
+    rendered: dict[str, str | bool] = {}
     for name in sorted(config):
         key = SERVER_KEYS.find(name)
         if key is None or config[name] == key.default:
             continue
-        shown[name] = True if name == PASSWORD else config[name]
-    return shown
+        rendered[name] = True if name == PASSWORD else config[name]
+    return rendered

@@ -1,6 +1,6 @@
 """Database records of the server configuration. Each key has its own, so changes to different keys never conflict."""
 
-from lxdnode.node.store.documents import Record, Table
+from lxdnode.node.store.tables import Record, Table
 
 
 class Setting(Record, frozen=True):

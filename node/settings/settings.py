@@ -3,8 +3,8 @@
 from lxdnode.drivers.config import is_true
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, SERVER_KEYS
 from lxdnode.node.settings.records import CLUSTER, SETTINGS, member_group
-from lxdnode.node.store.documents import View
 from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import View
 
 
 def effective(view: View, member: int) -> dict[str, str]:

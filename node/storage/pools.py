@@ -12,17 +12,17 @@ import structlog
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node.definitions.keeper import Keeper
+from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
-from lxdnode.node.node import Node
+from lxdnode.node.state import Node
 from lxdnode.node.storage.records import NOUN, POOLS, Pool
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
 CONTAINERS = "containers"
 
 
-class Pools(Keeper[Pool]):
+class Pools(ResourceReconciler[Pool]):
     """The storage pools on this member. Methods raise DriverError if a host operation fails."""
 
     entity = "storage-pool"
@@ -34,29 +34,29 @@ class Pools(Keeper[Pool]):
         build.
         """
 
-    async def make(self, record: Pool) -> dict[str, str]:
+    async def ensure_on_host(self, record: Pool) -> dict[str, str]:
         member = self._node.member
         pool = self.driver_of(record)
-        if record.part(member).state == "created" or pool.is_shared:
+        if record.member_state(member).state == "created" or pool.is_shared:
             # This mounts every volume it finds, including one that is being deleted concurrently.
-            async with self.held(record.name):
+            async with self.mount_lock(record.name):
                 await pool.mount()
             await pool.grow()
-            return record.part(member).config
+            return record.member_state(member).config
         return NOUN.keys.member_keys(await pool.create())
 
-    async def unmake(self, record: Pool) -> None:
+    async def remove_from_host(self, record: Pool) -> None:
         # Keep the data under a pool that was never created. A shared pool is deleted only once, for the whole cluster.
         pool = self.driver_of(record)
-        async with self.held(record.name):
-            is_own = record.part(self._node.member).state == "created" and not pool.is_shared
-            if is_own and not await self._has_unknown(record):
+        async with self.mount_lock(record.name):
+            is_own = record.member_state(self._node.member).state == "created" and not pool.is_shared
+            if is_own and not await self._has_orphans(record):
                 await pool.delete()
             else:
                 await pool.unmount()
         self._drivers.pop(record.name, None)
 
-    async def _has_unknown(self, record: Pool) -> bool:
+    async def _has_orphans(self, record: Pool) -> bool:
         """Return whether a pool that is unused according to the database has orphaned volumes, and so must be kept."""
         pool = self.driver_of(record)
         if not pool.is_mounted:
@@ -66,13 +66,13 @@ class Pools(Keeper[Pool]):
                 logger.warning(
                     "deleting storage pool without checking for orphaned volumes", pool=record.name, error=str(error)
                 )
-        if found := [str(volume) for volume in await pool.found()]:
+        if found := [str(volume) for volume in await pool.list_local_volumes()]:
             logger.warning(
                 "keeping storage pool data on disk: it has orphaned volumes", pool=record.name, volumes=found
             )
         return bool(found)
 
-    def held(self, name: str) -> AbstractAsyncContextManager[None]:
+    def mount_lock(self, name: str) -> AbstractAsyncContextManager[None]:
         """Prevent a pool from being mounted or unmounted during the block.
 
         Use this for background work that daemon startup or a pool deletion would not otherwise wait for.
@@ -86,8 +86,8 @@ class Pools(Keeper[Pool]):
             NotFound: The pool does not exist.
             NodeError: The pool is not created or not mounted on this member.
         """
-        _id, record = self._node.store.view().named(POOLS, name)
-        part = record.part(self._node.member)
+        _id, record = self._node.store.view().get_by_name(POOLS, name)
+        part = record.member_state(self._node.member)
         if part.state != "created":
             raise NodeError(f'storage pool "{name}" is not ready on this member: {part.reason or record.phase}')
         driver = self.driver_of(record)
@@ -95,20 +95,20 @@ class Pools(Keeper[Pool]):
             raise NodeError(f'storage pool "{name}" is not mounted on this member: {part.reason or "see its log"}')
         return driver
 
-    def usable(self) -> list[Driver]:
+    def mounted_drivers(self) -> list[Driver]:
         """Return the drivers of the pools that are created and mounted on this member."""
         mine = (pool for _id, pool in self._node.store.view().all(POOLS))
-        drivers = [self.driver_of(pool) for pool in mine if pool.part(self._node.member).state == "created"]
+        drivers = [self.driver_of(pool) for pool in mine if pool.member_state(self._node.member).state == "created"]
         return [driver for driver in drivers if driver.is_mounted]
 
     def driver_of(self, record: Pool) -> Driver:
         """Return the driver for a pool record in any phase."""
-        config, known = record.whole(self._node.member), self._drivers.get(record.name)
+        config, known = record.config_for(self._node.member), self._drivers.get(record.name)
         if known is None or (known.name, known.config) != (record.driver, config):
             known = self._drivers[record.name] = find(record.driver)(self._node.directory, record.name, config)
         return known
 
-    def in_use(self, view: View | None = None) -> Iterable[tuple[str, str]]:
+    def driver_versions(self, view: View | None = None) -> Iterable[tuple[str, str]]:
         """Return (driver name, version) for every pool, for the `environment` object of `GET /1.0`."""
         found = (view or self._node.store.view()).all(POOLS)
         return [(pool.driver, find(pool.driver).version) for _id, pool in found]

@@ -10,8 +10,8 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.definitions.records import Definition, Noun, Words
-from lxdnode.node.store.documents import Record, Table
+from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
+from lxdnode.node.store.tables import Record, Table
 
 VolumeKind = Literal["custom", "image", "container"]
 """Volume type as named in the API."""
@@ -22,7 +22,7 @@ PREFIX = "default_"
 """Prefix of the on-host name of new custom volumes. LXD puts the project name there, and scripts rely on it."""
 
 
-class Pool(Definition, frozen=True):
+class Pool(ClusterResource, frozen=True):
     """Database record of a storage pool, keyed by pool ID."""
 
     driver: str = "dir"
@@ -88,30 +88,30 @@ KIND = "pool"
 POOLS = Table("pools", Pool, KIND)
 VOLUMES = Table("volumes", Volume)
 VOLUME_SNAPSHOTS = Table("volume-snapshots", VolumeSnapshot)
-NOUN = Noun(
+NOUN = ResourceType(
     POOLS,
     KIND,
     keys.POOL,
-    Words(
-        twice="The storage pool already defined on node {member}",
+    ErrorMessages(
+        already_defined="The storage pool already defined on node {member}",
         not_pending="pool is not in pending state",
-        missing="Pool not defined on nodes: {members}",
-        taken="The storage pool already exists",
+        not_defined_on_members="Pool not defined on nodes: {members}",
+        already_exists="The storage pool already exists",
     ),
 )
 
 
-def names_of(pool: str, volume: Volume) -> str:
+def name_index(pool: str, volume: Volume) -> str:
     """Return the name index for a volume. Volume names are unique per pool, volume type and member."""
     return f"volume:{pool}:{volume.kind}:{volume.member}"
 
 
-def on_host(volume: Volume) -> HostVolume:
+def to_driver_volume(volume: Volume) -> HostVolume:
     """Convert a volume record to the storage drivers' volume type."""
     is_snapshot = volume.kind == "container" and "/" in volume.name
     return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), volume.prefix + volume.name, volume.config)
 
 
-def snapshot_on_host(id: str, config: Mapping[str, str] | None = None) -> HostVolume:
+def to_driver_snapshot(id: str, config: Mapping[str, str] | None = None) -> HostVolume:
     """Return the storage drivers' volume for a snapshot of a custom volume."""
     return HostVolume(Kind.CUSTOM_SNAPSHOT, id, config or {})

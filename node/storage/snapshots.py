@@ -5,17 +5,17 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import Kind, Still, Volume
-from lxdnode.drivers.undo import Undo
-from lxdnode.node.node import Node
-from lxdnode.node.storage.halfway import give_name
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.base import Freezer, Kind, Volume
+from lxdnode.node.state import Node
+from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.strangers import Fill, Look, admit
+from lxdnode.node.storage.rename_recovery import recover_volume_rename
 
 SNAPSHOTS = "snapshots"
 
 
-class Snapshots:
+class SnapshotVolumes:
     """Container snapshot volumes, identified by pool name, container name and the snapshot's short name.
 
     A `size` argument is the container's future quota, which some drivers need at creation. Methods raise DriverError.
@@ -32,39 +32,45 @@ class Snapshots:
         async with AsyncExitStack() as stack:
             yield {name: await stack.enter_async_context(driver.mounted(_volume(container, name))) for name in names}
 
-    async def check_free(self, pool: str, container: str, name: str) -> None:
+    async def check_no_orphan(self, pool: str, container: str, name: str) -> None:
         """Raise DriverError if an orphaned volume exists under a snapshot's name. Orphans are never deleted
         automatically.
         """
         driver, volume = self._pools.driver(pool), _volume(container, name)
         if await driver.has_volume(volume):
-            raise DriverError(f"An orphaned volume already exists for {volume}: move {driver.place(volume)} away")
+            raise DriverError(f"An orphaned volume already exists for {volume}: move {driver.location(volume)} away")
 
-    async def create(self, pool: str, container: str, name: str, still: Still | None = None) -> None:
-        """Create a snapshot of a container's root volume. `still` freezes a running container for the copy."""
+    async def create(self, pool: str, container: str, name: str, freeze: Freezer | None = None) -> None:
+        """Create a snapshot of a container's root volume. `freeze` freezes a running container for the copy."""
         driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, container)
-        await driver.copy_volume(source, _volume(container, name), still=still)
+        await driver.copy_volume(source, _volume(container, name), still=freeze)
         self.link(pool, container)
 
     async def fill(
-        self, pool: str, container: str, name: str, fill: Fill, size: str = "", look: Look | None = None
+        self,
+        pool: str,
+        container: str,
+        name: str,
+        fill: Fill,
+        size: str = "",
+        validate_checkpoint: CheckpointValidator | None = None,
     ) -> None:
         """Create a snapshot volume, populate it by calling `fill` with its path, and validate the contents."""
         driver, volume = self._pools.driver(pool), _volume(container, name, size)
-        async with Undo() as undo:
+        async with Rollback() as undo:
             await driver.create_volume(volume)
             undo.add(f"delete {volume}", driver.delete_volume, volume)
             async with driver.mounted(volume) as path:
-                await admit(path, fill, look)
+                await populate_volume(path, fill, validate_checkpoint)
             self.link(pool, container)
 
-    async def become_container(
+    async def copy_to_container(
         self, pool: str, name: str, source_pool: str, source: str, snapshot: str, size: str = ""
     ) -> None:
         """Create a container's root volume as a copy of another container's snapshot."""
         driver, origin = self._pools.driver(pool), self._pools.driver(source_pool)
         volume = Volume(Kind.CONTAINER, name, {"size": size})
-        async with Undo() as undo:
+        async with Rollback() as undo:
             await driver.copy_volumes([_volume(source, snapshot)], [volume], origin=origin)
             undo.add(f"delete {volume}", driver.delete_volume, volume)
             self._pools.link(name, driver.path(volume))
@@ -90,9 +96,9 @@ class Snapshots:
         self.link(pool, old[0])
         self.link(pool, new[0])
 
-    async def name_back(self, pool: str, wrong: tuple[str, str], right: tuple[str, str]) -> None:
+    async def recover_rename(self, pool: str, wrong: tuple[str, str], right: tuple[str, str]) -> None:
         """Complete or revert an interrupted snapshot rename, so that the volume has the name `right`."""
-        await give_name(self._pools.driver(pool), _volume(*right), _volume(*wrong))
+        await recover_volume_rename(self._pools.driver(pool), _volume(*right), _volume(*wrong))
         self.link(pool, wrong[0])
         self.link(pool, right[0])
 
@@ -108,7 +114,7 @@ class Snapshots:
             link.unlink(missing_ok=True)
 
 
-def volumes_of(container: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
+def container_volumes(container: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
     """Return the volumes of the named snapshots, followed by their container's root volume."""
     return [*(_volume(container, name, size) for name in snapshots), Volume(Kind.CONTAINER, container, {"size": size})]
 

@@ -7,34 +7,34 @@ from typing import TypeVar
 
 import msgspec
 
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.drivers.undo import Undo
-from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
-from lxdnode.node.members.rules import find_member
-from lxdnode.node.node import Node
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.members.db import find_member
 from lxdnode.node.reconcile.loop import Reconciler
-from lxdnode.node.storage import volume_names, volume_rules
-from lxdnode.node.storage.halfway import give_name
+from lxdnode.node.state import Node
+from lxdnode.node.storage import name_reservations, volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, names_of, on_host
-from lxdnode.node.storage.sizes import apply_size
+from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, name_index, to_driver_volume
+from lxdnode.node.storage.rename_recovery import recover_volume_rename
+from lxdnode.node.storage.volume_size import apply_size
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
-from lxdnode.node.store.documents import Draft
+from lxdnode.node.store.tables import Tx
 
 T = TypeVar("T")
 _RENAMES, _CHANGES = "renames", "volume-changes"
 """Kinds of intent records, keyed by volume ID."""
 
 
-class _Rename(msgspec.Struct):
+class _RenameIntent(msgspec.Struct):
     """Intent record for a volume rename. On the host, the volume has one of the two names."""
 
     names: tuple[str, str]
 
 
-class _Change(msgspec.Struct):
+class _UpdateIntent(msgspec.Struct):
     """Intent record for a volume update. On the host, the volume has either the recorded or the new configuration."""
 
 
@@ -46,7 +46,7 @@ class Volumes:
         self._pools = pools
         self.snapshots = VolumeSnapshots(node, pools)
 
-    async def create(self, pool: str, volume: Volume, author: str) -> None:
+    async def create(self, pool: str, volume: Volume, requestor: str) -> None:
         """Create an empty custom volume.
 
         Raises:
@@ -54,9 +54,11 @@ class Volumes:
         """
         if expiry := self._pools.driver(pool).config.get("volume.snapshots.expiry"):
             volume = msgspec.structs.replace(volume, config={"snapshots.expiry": expiry} | volume.config)
-        await self.make(pool, volume, author, lambda driver, _id: driver.create_volume(on_host(volume)))
+        await self.create_with(
+            pool, volume, requestor, lambda driver, _id: driver.create_volume(to_driver_volume(volume))
+        )
 
-    async def unpack(self, pool: str, image: ImageContent, author: str) -> None:
+    async def unpack(self, pool: str, image: ImageContent, requestor: str) -> None:
         """Create an image volume by unpacking an image.
 
         Existing data at its path is deleted first: it is for the same image, and without a record it may be incomplete.
@@ -64,194 +66,199 @@ class Volumes:
         volume = Volume(name=image.fingerprint, member=self._node.member, kind="image")
 
         async def make(driver: Driver, _id: str) -> None:
-            await driver.delete_volume(on_host(volume))
-            await driver.create_volume(on_host(volume), image=image)
+            await driver.delete_volume(to_driver_volume(volume))
+            await driver.create_volume(to_driver_volume(volume), image=image)
 
         view = self._node.store.view()
-        if left := view.find(names_of(view.named(POOLS, pool)[0], volume), volume.name):
+        if left := view.find(name_index(view.get_by_name(POOLS, pool)[0], volume), volume.name):
             await self.reconcile(left)
-        await self.make(pool, volume, author, make)
+        await self.create_with(pool, volume, requestor, make)
 
-    async def make(
+    async def create_with(
         self,
         pool: str,
         volume: Volume,
-        author: str,
-        make: Callable[[Driver, str], Awaitable[object]],
-        also: Callable[[Draft, str], None] = lambda draft, id: None,
+        requestor: str,
+        create_data: Callable[[Driver, str], Awaitable[object]],
+        on_confirm: Callable[[Tx, str], None] = lambda tx, id: None,
     ) -> None:
         """Create a volume's record and data, rolling both back on failure.
 
         Args:
-            make: Creates the data, given the driver and the volume ID.
-            also: Runs in the transaction that marks the volume as created, and also receives the volume ID.
+            create_data: Creates the data, given the driver and the volume ID.
+            on_confirm: Runs in the transaction that marks the volume as created, and also receives the volume ID.
         """
         driver = self._pools.driver(pool)
         fresh = msgspec.structs.replace(volume, member=self._node.member, incarnation=self._incarnation())
         request = f"create volume {volume.name}"
 
-        def reserve(draft: Draft) -> tuple[str, str]:
-            pool_id, record = draft.named(POOLS, pool)
-            return pool_id, volume_rules.reserve(draft, pool_id, record, fresh)
+        def reserve(tx: Tx) -> tuple[str, str]:
+            pool_id, record = tx.get_by_name(POOLS, pool)
+            return pool_id, volumes_db.reserve(tx, pool_id, record, fresh)
 
-        def confirm(draft: Draft) -> None:
-            volume_rules.confirm(draft, pool_id, id)
-            also(draft, id)
+        def confirm(tx: Tx) -> None:
+            volumes_db.mark_created(tx, pool_id, id)
+            on_confirm(tx, id)
 
-        await self._check_free(driver, fresh)
-        pool_id, id = await self._node.store.transact(reserve, author=author, request=request, waits=True)
-        async with self._node.locks.hold(id, "create"), Undo() as undo:
+        await self._check_no_orphan(driver, fresh)
+        pool_id, id = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
+        async with self._node.locks.hold(id, "create"), Rollback() as undo:
             undo.add(
-                f"delete the record of volume {volume.name}", self._node.arrears.do, self._forget, pool_id, id, author
+                f"delete the record of volume {volume.name}",
+                self._node.retry_queue.run_or_enqueue,
+                self._delete_snapshots_and_record,
+                pool_id,
+                id,
+                requestor,
             )
-            await make(driver, id)
-            undo.add(f"delete volume {volume.name}", driver.delete_volume, on_host(fresh))
+            await create_data(driver, id)
+            undo.add(f"delete volume {volume.name}", driver.delete_volume, to_driver_volume(fresh))
             await apply_size(driver, fresh)  # A copy inherits the quota of its source.
-            await self._write(author, request, confirm, undo)
-        await self._node.bookmark.move()  # Crash recovery from an older database state would delete the volume.
+            await self._transact(requestor, request, confirm, undo)
+        await self._node.watermark.advance()  # Crash recovery from an older database state would delete the volume.
 
-    async def _check_free(self, driver: Driver, fresh: Volume) -> None:
+    async def _check_no_orphan(self, driver: Driver, fresh: Volume) -> None:
         """Raise NodeError if an orphaned volume exists at the path of a new custom volume.
 
         Otherwise the cleanup of a failed creation would delete it.
         """
-        if fresh.kind == "custom" and await driver.has_volume(on_host(fresh)):
-            self._node.store.rehearse(
-                lambda draft: volume_rules.reserve(draft, *draft.named(POOLS, driver.pool), fresh)
-            )
-            place = driver.place(on_host(fresh))
+        if fresh.kind == "custom" and await driver.has_volume(to_driver_volume(fresh)):
+            self._node.store.dry_run(lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, driver.pool), fresh))
+            place = driver.location(to_driver_volume(fresh))
             raise NodeError(
                 f'Cannot create volume "{fresh.name}": {place} exists already but has no database record. See '
                 "lxd-node adopt"
             )
 
-    async def change(
-        self, pool: str, id: str, content: Callable[[Volume], tuple[str, Mapping[str, str]]], author: str
+    async def update(
+        self, pool: str, id: str, content: Callable[[Volume], tuple[str, Mapping[str, str]]], requestor: str
     ) -> None:
         """Update a volume's description and configuration, and apply its size on the host.
 
         Args:
             content: Computes the new (description, configuration) from the current record.
         """
-        driver, pool_id = self._pools.driver(pool), self._node.store.view().named(POOLS, pool)[0]
+        driver, pool_id = self._pools.driver(pool), self._node.store.view().get_by_name(POOLS, pool)[0]
 
-        def replace(draft: Draft) -> None:
-            volume_rules.replace(draft, draft.named(POOLS, pool), id, *content(volume_rules.get(draft, pool_id, id)))
+        def replace(tx: Tx) -> None:
+            volumes_db.replace(tx, tx.get_by_name(POOLS, pool), id, *content(volumes_db.get(tx, pool_id, id)))
 
-        async with self._node.locks.hold(id, "change"), Undo() as undo:
-            volume = volume_rules.get(self._node.store.view(), pool_id, id)
-            self._node.store.rehearse(replace)
+        async with self._node.locks.hold(id, "change"), Rollback() as undo:
+            volume = volumes_db.get(self._node.store.view(), pool_id, id)
+            self._node.store.dry_run(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
-            self._node.notes.put(_CHANGES, id, _Change())
-            undo.add("delete the intent record", self._node.notes.delete, _CHANGES, id)
+            self._node.local_state.put(_CHANGES, id, _UpdateIntent())
+            undo.add("delete the intent record", self._node.local_state.delete, _CHANGES, id)
             if changed.config.get("size", "") != volume.config.get("size", ""):
                 undo.add(f"restore the previous size of volume {volume.name}", apply_size, driver, volume)
                 await apply_size(driver, changed)
             undo.add(
-                f"restore the previous configuration of volume {volume.name}", driver.configure_volume, on_host(volume)
+                f"restore the previous configuration of volume {volume.name}",
+                driver.configure_volume,
+                to_driver_volume(volume),
             )
-            await driver.configure_volume(on_host(changed))
-            await self._write(author, f"change volume {volume.name}", replace, undo)
-        self._node.notes.delete(_CHANGES, id)
+            await driver.configure_volume(to_driver_volume(changed))
+            await self._transact(requestor, f"change volume {volume.name}", replace, undo)
+        self._node.local_state.delete(_CHANGES, id)
 
-    async def rename(self, pool: str, id: str, name: str, author: str) -> None:
+    async def rename(self, pool: str, id: str, name: str, requestor: str) -> None:
         """Rename a custom volume on this member."""
         # Recovering an intent record from a previous daemon process requires an up-to-date database.
-        await self._node.until_ready()
+        await self._node.wait_until_ready()
         try:
             async with self._node.locks.hold(id, "rename"):
-                await self._rename(pool, id, name, author)
+                await self._rename(pool, id, name, requestor)
         # Not on cancellation: the data may keep the new name until the next daemon process recovers it.
         except Exception:
-            if id in volume_names.waiting(self._node.store.view()):
+            if id in name_reservations.volumes_with_reservations(self._node.store.view()):
                 with suppress(Unavailable):
-                    await self._node.arrears.do(self._release, id)
+                    await self._node.retry_queue.run_or_enqueue(self._release, id)
             raise
 
-    async def _rename(self, pool: str, id: str, name: str, author: str) -> None:
-        await self._finish_rename(id)
+    async def _rename(self, pool: str, id: str, name: str, requestor: str) -> None:
+        await self._recover_rename(id)
         driver, old = (
             self._pools.driver(pool),
-            volume_rules.locate_own(self._node.store.view(), id, self._node.member)[1],
+            volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)[1],
         )
         new, request = msgspec.structs.replace(old, name=name), f"rename volume {old.name}"
-        before, after = on_host(old), on_host(new)
+        before, after = to_driver_volume(old), to_driver_volume(new)
 
-        def promise(draft: Draft) -> None:
-            volume_rules.locate_own(draft, id, self._node.member)
-            volume_names.promise(draft, draft.named(POOLS, pool), id, new)
+        def reserve_name(tx: Tx) -> None:
+            volumes_db.locate_on_member(tx, id, self._node.member)
+            name_reservations.reserve(tx, tx.get_by_name(POOLS, pool), id, new)
 
-        def rename(draft: Draft) -> None:
-            volume_rules.rename(draft, draft.named(POOLS, pool), id, name)
+        def rename(tx: Tx) -> None:
+            volumes_db.rename(tx, tx.get_by_name(POOLS, pool), id, name)
 
-        self._node.store.rehearse(rename)
-        async with Undo() as undo:
-            self._node.notes.put(_RENAMES, id, _Rename((before.name, after.name)))
-            undo.add("delete the intent record", self._node.notes.delete, _RENAMES, id)
-            await self._write(author, request, promise, undo)
-        async with Undo() as undo:
-            undo.add(f"rename volume {old.name} back", self._name_back, id, driver, before, after)
+        self._node.store.dry_run(rename)
+        async with Rollback() as undo:
+            self._node.local_state.put(_RENAMES, id, _RenameIntent((before.name, after.name)))
+            undo.add("delete the intent record", self._node.local_state.delete, _RENAMES, id)
+            await self._transact(requestor, request, reserve_name, undo)
+        async with Rollback() as undo:
+            undo.add(f"rename volume {old.name} back", self._revert_rename, id, driver, before, after)
             await driver.rename_volume(before, after.name)
-            await self._write(author, request, rename, undo)
-        self._node.notes.delete(_RENAMES, id)
+            await self._transact(requestor, request, rename, undo)
+        self._node.local_state.delete(_RENAMES, id)
 
-    async def _name_back(self, id: str, driver: Driver, before: HostVolume, after: HostVolume) -> None:
+    async def _revert_rename(self, id: str, driver: Driver, before: HostVolume, after: HostVolume) -> None:
         """Roll back a volume rename on the host.
 
         A driver can fail after renaming the data, so the intent record and reservation are kept until the old name is
         back.
         """
-        await give_name(driver, before, after)
-        self._node.notes.delete(_RENAMES, id)
+        await recover_volume_rename(driver, before, after)
+        self._node.local_state.delete(_RENAMES, id)
 
     async def _release(self, id: str) -> None:
         """Release the name reserved for a volume on this member, unless it still has a rename intent record."""
 
-        def release(draft: Draft) -> None:
+        def release(tx: Tx) -> None:
             with suppress(NotFound):
-                pool, volume = volume_rules.locate(draft, id)
-                if volume.member == self._node.member and id not in self._node.notes.names(_RENAMES):
-                    volume_names.release(draft, draft.named(POOLS, pool)[0], id)
+                pool, volume = volumes_db.locate(tx, id)
+                if volume.member == self._node.member and id not in self._node.local_state.names(_RENAMES):
+                    name_reservations.release(tx, tx.get_by_name(POOLS, pool)[0], id)
 
-        await self._write(f"member:{self._node.member}", "release name reservation", release)
+        await self._transact(f"member:{self._node.member}", "release name reservation", release)
 
     async def exists(self, pool: str, fingerprint: str) -> bool:
         """Return whether an image's volume exists in a pool on this host."""
         return await self._pools.driver(pool).has_volume(HostVolume(Kind.IMAGE, fingerprint))
 
-    async def delete(self, pool: str, id: str, author: str) -> None:
+    async def delete(self, pool: str, id: str, requestor: str) -> None:
         """Delete an unused volume on this member."""
         driver = self._pools.driver(pool)
-        request = f"delete volume {self._name(self._node.store.view().named(POOLS, pool)[0], id)}"
+        request = f"delete volume {self._name(self._node.store.view().get_by_name(POOLS, pool)[0], id)}"
         async with self._node.locks.hold(id, "delete"):
 
-            def condemn(draft: Draft) -> tuple[str, Volume]:
-                found = draft.named(POOLS, pool)
-                volume_rules.condemn(draft, found, id)
-                return found[0], volume_rules.get(draft, found[0], id)
+            def mark_deleting(tx: Tx) -> tuple[str, Volume]:
+                found = tx.get_by_name(POOLS, pool)
+                volumes_db.mark_deleting(tx, found, id)
+                return found[0], volumes_db.get(tx, found[0], id)
 
-            pool_id, volume = await self._write(author, request, condemn)
-            await driver.delete_volume(on_host(volume))
-            await self._forget(pool_id, id, author)
+            pool_id, volume = await self._transact(requestor, request, mark_deleting)
+            await driver.delete_volume(to_driver_volume(volume))
+            await self._delete_snapshots_and_record(pool_id, id, requestor)
 
-    async def _forget(self, pool_id: str, id: str, author: str) -> None:
+    async def _delete_snapshots_and_record(self, pool_id: str, id: str, requestor: str) -> None:
         """Delete a volume's snapshots and record after its own data was removed."""
         await self.snapshots.remove_all(id)
         request = f"delete record of volume {self._name(pool_id, id)}"
-        await self._write(author, request, lambda draft: volume_rules.forget(draft, pool_id, id))
+        await self._transact(requestor, request, lambda tx: volumes_db.delete_records(tx, pool_id, id))
 
     def _name(self, pool_id: str, id: str) -> str:
         found = self._node.store.view().get(VOLUMES, id, pool_id)
         return found.name if found else id
 
-    async def _write(self, author: str, request: str, rule: Callable[[Draft], T], undo: Undo | None = None) -> T:
-        return await self._node.store.transact(rule, author=author, request=request, undo=undo)
+    async def _transact(self, requestor: str, request: str, rule: Callable[[Tx], T], undo: Rollback | None = None) -> T:
+        return await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo)
 
     def _incarnation(self) -> int:
         found = find_member(self._node.store.view(), self._node.member)
         return found.incarnation if found else 0
 
-    def of_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
+    def find_for_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
         """Return the record and path of the custom volume that a disk device refers to.
 
         Raises:
@@ -259,54 +266,54 @@ class Volumes:
             Invalid: It is a block volume.
         """
         view, pool, name = self._node.store.view(), disk["pool"], disk["source"].removeprefix("custom/")
-        pool_id, _record = view.named(POOLS, pool)
-        holders = volume_rules.holders(view, pool_id, name)
+        pool_id, _record = view.get_by_name(POOLS, pool)
+        holders = volumes_db.ids_by_member(view, pool_id, name)
         if self._node.member not in holders:
             found = ", ".join(member.name for number in holders if (member := find_member(view, number)))
-            words = f"is on {found}: move the container there" if found else "does not exist"
-            raise NotFound(f'Storage volume "{name}" of type "custom" {words}')
-        volume = volume_rules.get(view, pool_id, holders[self._node.member])
-        volume_rules.check_mountable(volume)
-        return volume, self._pools.driver(pool).path(on_host(volume))
+            message = f"is on {found}: move the container there" if found else "does not exist"
+            raise NotFound(f'Storage volume "{name}" of type "custom" {message}')
+        volume = volumes_db.get(view, pool_id, holders[self._node.member])
+        volumes_db.check_mountable(volume)
+        return volume, self._pools.driver(pool).path(to_driver_volume(volume))
 
     # Crash recovery
 
-    async def finish(self) -> None:
+    async def recover(self) -> None:
         """Recover interrupted volume renames, updates and restores, so that the host matches the database.
 
         The database must be up to date.
         """
-        for id in self._node.notes.names(_RENAMES):
+        for id in self._node.local_state.names(_RENAMES):
             async with self._node.locks.hold(id, "rename"):
-                with left_work(volume=id):
-                    await self._finish_rename(id)
-        for id in volume_names.waiting(self._node.store.view()):
-            with left_work(volume=id):
-                await self._node.arrears.do(self._release, id)
-        for id in self._node.notes.names(_CHANGES):
+                with log_recovery_errors(volume=id):
+                    await self._recover_rename(id)
+        for id in name_reservations.volumes_with_reservations(self._node.store.view()):
+            with log_recovery_errors(volume=id):
+                await self._node.retry_queue.run_or_enqueue(self._release, id)
+        for id in self._node.local_state.names(_CHANGES):
             async with self._node.locks.hold(id, "change"):
-                with left_work(volume=id):
+                with log_recovery_errors(volume=id):
                     with suppress(NotFound):
-                        await self._configure_as_documented(id)
-                    self._node.notes.delete(_CHANGES, id)
-        await self.snapshots.finish()
+                        await self._apply_recorded_config(id)
+                    self._node.local_state.delete(_CHANGES, id)
+        await self.snapshots.recover_and_expire()
 
-    async def _configure_as_documented(self, id: str) -> None:
-        pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
+    async def _apply_recorded_config(self, id: str) -> None:
+        pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
         driver = self._pools.driver(pool)
         await apply_size(driver, volume)
-        await driver.configure_volume(on_host(volume))
+        await driver.configure_volume(to_driver_volume(volume))
 
-    async def _finish_rename(self, id: str) -> None:
-        if intent := self._node.notes.get(_RENAMES, id, _Rename):
+    async def _recover_rename(self, id: str) -> None:
+        if intent := self._node.local_state.get(_RENAMES, id, _RenameIntent):
             with suppress(NotFound):
-                await self._name_as_documented(id, intent.names)
-            self._node.notes.delete(_RENAMES, id)
+                await self._apply_recorded_name(id, intent.names)
+            self._node.local_state.delete(_RENAMES, id)
 
-    async def _name_as_documented(self, id: str, names: tuple[str, str]) -> None:
-        pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
-        driver, right = self._pools.driver(pool), on_host(volume)
-        await give_name(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
+    async def _apply_recorded_name(self, id: str, names: tuple[str, str]) -> None:
+        pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
+        driver, right = self._pools.driver(pool), to_driver_volume(volume)
+        await recover_volume_rename(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler that removes volumes whose creation or deletion a previous daemon process left
@@ -320,24 +327,24 @@ class Volumes:
 
     async def reconcile(self, id: str) -> None:
         """Delete a volume if a previous daemon process left it pending, or if its deletion was interrupted."""
-        if left := self._left(id):
-            async with self._pools.held(left[1]), self._node.locks.hold(id, "clean up"):
-                await self._confirm_left(id)
-                if found := self._left(id):  # No other task was about to delete it.
+        if left := self._leftover(id):
+            async with self._pools.mount_lock(left[1]), self._node.locks.hold(id, "clean up"):
+                await self._confirm_leftover(id)
+                if found := self._leftover(id):  # No other task was about to delete it.
                     pool_id, pool, volume = found
-                    await self._pools.driver(pool).delete_volume(on_host(volume))
-                    await self._forget(pool_id, id, f"member:{self._node.member}")
+                    await self._pools.driver(pool).delete_volume(to_driver_volume(volume))
+                    await self._delete_snapshots_and_record(pool_id, id, f"member:{self._node.member}")
 
-    async def _confirm_left(self, id: str) -> None:
+    async def _confirm_leftover(self, id: str) -> None:
         """Wait for a read barrier before deleting a leftover volume. The caller must hold the volume's lock.
 
         A stale database may show a deletion that has already completed, after which another volume took the name. The
         previous lock holder may also not have learned that its last transaction committed.
         """
-        if self._left(id) and await self._node.store.barrier() is not None:
+        if self._leftover(id) and await self._node.store.barrier() is not None:
             raise Unavailable("cannot confirm with the cluster that the volume must still be deleted")
 
-    def _left(self, id: str) -> tuple[str, str, Volume] | None:
+    def _leftover(self, id: str) -> tuple[str, str, Volume] | None:
         """Return (pool ID, pool name, record) if a volume on this member needs to be deleted, otherwise None."""
         view = self._node.store.view()
         for pool_id, pool in view.all(POOLS):

@@ -9,68 +9,69 @@ from typing import TypeVar
 import structlog
 import trio
 
-from lxdnode.drivers.undo import Undo
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.store.documents import Draft, View
-from lxdnode.node.store.levels import outdated
-from lxdnode.node.store.receipts import Receipts, receipt_index
+from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
+from lxdnode.node.store.schema_version import outdated_message
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.errors import (
     DiskFull,
-    LogError,
     MembershipRefused,
     NotProposed,
     OutcomeUnknown,
     Outdated,
+    RaftError,
     Stale,
     Superseded,
 )
 from lxdnode.raft.errors import TooLarge as LogTooLarge
-from lxdnode.raft.log import Log
-from lxdnode.raft.state import State
-from lxdnode.raft.transaction import (
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.fsm.transaction import (
     TRANSACTION_LIMIT,
     Committed,
     Conflict,
     Expired,
     Outcome,
     Transaction,
-    born_of,
+    creation_index,
     encode,
     new_id,
 )
+from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _Commit = Callable[[Transaction], Awaitable[object]]
-_SPARE = 4096
+_SIZE_MARGIN = 4096
 """Bytes reserved for the parts of a transaction that a dry run cannot know: requestor, description, commit marker and
 growing integers.
 """
 _ATTEMPTS = 20
-_PAUSE = 0.1
+_BACKOFF_STEP = 0.1
 """Seconds added to the maximum random backoff after each conflict."""
-_AGAIN = 0.5
+_RETRY_INTERVAL = 0.5
 """Seconds between retries of a transaction whose outcome is unknown. Without quorum, it fails immediately."""
 _UNCONFIRMED = "Nothing was changed: this member cannot confirm with the cluster that its database is up to date"
 _IN_DOUBT = "outcome unknown: no quorum responded in time. The change may still be applied, so check before retrying"
-_OVERTAKEN = (
+_CONFLICT_WHILE_IN_DOUBT = (
     "Nothing was changed: conflicting changes were made while the outcome of this request was unknown. Check the "
     "current state and retry"
 )
 
-_WAY_OUT = (
+_LEAVE_HINT = (
     'Its containers keep running. To keep them, run "lxd-node cluster leave", which converts it to a '
     "standalone server with all its data"
 )
 SUPERSEDED = (
-    f"Nothing was changed: the cluster was recovered on another member and no longer includes this server. {_WAY_OUT}"
+    "Nothing was changed: the cluster was recovered on another member and no longer includes this server. "
+    f"{_LEAVE_HINT}"
 )
 REMOVED = (
     "Nothing was changed: this server was removed from its cluster but still holds data that exists nowhere "
-    f"else. {_WAY_OUT}"
+    f"else. {_LEAVE_HINT}"
 )
-_UNTIL_IT_LEAVES = f"outcome unknown until this server leaves the cluster that has excluded it. {_WAY_OUT}"
+_UNTIL_IT_LEAVES = f"outcome unknown until this server leaves the cluster that has excluded it. {_LEAVE_HINT}"
 in_doubt: ContextVar[Callable[[Unavailable], None]] = ContextVar("in_doubt", default=lambda error: None)
 """Callback that tells the current task's client that a transaction's outcome is still unknown. The task then continues
 without the client.
@@ -83,10 +84,10 @@ class Store:
     Each write takes a requestor (`author`) and a description (`request`), which are recorded in the history.
     """
 
-    def __init__(self, log: Log, member: int) -> None:
+    def __init__(self, log: RaftNode, member: int) -> None:
         self.log = log
         self.member = member
-        self._receipts = Receipts()
+        self._commit_markers = CommitMarkers()
 
     def view(self) -> View:
         """Return a snapshot of the locally applied database. Call `barrier` first for a linearizable read."""
@@ -101,24 +102,24 @@ class Store:
         try:
             await self.log.barrier()
         except Stale:
-            return self.log.state.index if "stale_is_told" not in self.log.off else None
+            return self.log.state.index if "stale_is_told" not in self.log.disabled_checks else None
         return None
 
     async def transact(
         self,
-        rule: Callable[[Draft], T],
+        func: Callable[[Tx], T],
         *,
-        author: str,
+        requestor: str,
         request: str,
         transaction: str | None = None,
-        undo: Undo | None = None,
+        undo: Rollback | None = None,
         waits: bool = False,
         joins: bool = False,
     ) -> T:
         """Run a transaction function on the latest snapshot, commit its writes and return its result.
 
         Args:
-            rule: Transaction function. It runs again after a conflict, and its exceptions propagate.
+            func: Transaction function. It runs again after a conflict, and its exceptions propagate.
             transaction: Client-supplied ID that makes a repeated request idempotent.
             undo: Rollback for host changes that depend on this transaction. If given, an unknown outcome is awaited
                 indefinitely, and nothing is rolled back if the daemon stops first.
@@ -135,15 +136,17 @@ class Store:
         """
         commit = partial(self._commit, undo=undo, waits=waits, joins=joins)
         if transaction is None:
-            return await self._transact(rule, author, request, None, commit)
+            return await self._transact(func, requestor, request, None, commit)
         await self._check_new(transaction)
         try:
-            return await self._transact(partial(_unless_done, transaction, rule), author, request, transaction, commit)
+            return await self._transact(
+                partial(_run_unless_committed, transaction, func), requestor, request, transaction, commit
+            )
         except Unavailable as error:
             # This attempt changed nothing, but an earlier one with the same ID may be in a log and commit later.
-            raise Unavailable(self._unknown(transaction)) from error
+            raise Unavailable(self._outcome_unknown_message(transaction)) from error
 
-    async def insist(self, rule: Callable[[Draft], T], *, author: str, request: str) -> T:
+    async def transact_until_committed(self, func: Callable[[Tx], T], *, requestor: str, request: str) -> T:
         """Commit a transaction, retrying until the cluster has quorum.
 
         Use this to record a change that has already happened on the host.
@@ -151,47 +154,47 @@ class Store:
         Raises:
             Unavailable: This server is no longer part of the cluster.
         """
-        said = ""
+        last_error = ""
         while True:
             try:
-                return await self.transact(rule, author=author, request=request, undo=Undo())
+                return await self.transact(func, requestor=requestor, request=request, undo=Rollback())
             except Unavailable as error:
-                if self.excluded:
+                if self.exclusion_reason:
                     raise
-                if str(error) != said:
+                if str(error) != last_error:
                     logger.warning("cannot commit transaction yet; retrying", request=request, why=str(error))
-                said = str(error)
-            await trio.sleep(_AGAIN)
+                last_error = str(error)
+            await trio.sleep(_RETRY_INTERVAL)
 
-    def rehearse(self, rule: Callable[[Draft], object]) -> None:
+    def dry_run(self, func: Callable[[Tx], object]) -> None:
         """Run a transaction function without committing, to validate it before irreversible work on the host.
 
         Raises:
             TooLarge: The transaction would exceed the size limit.
         """
-        rule(draft := Draft(self.log.state))
-        size, most = len(encode(draft.transaction("", "", self.member))), TRANSACTION_LIMIT - _SPARE
+        func(tx := Tx(self.log.state))
+        size, most = len(encode(tx.transaction("", "", self.member))), TRANSACTION_LIMIT - _SIZE_MARGIN
         if size > most:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
 
     async def _transact(
-        self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, commit: _Commit
+        self, func: Callable[[Tx], T], requestor: str, request: str, transaction: str | None, commit: _Commit
     ) -> T:
         for attempt in range(_ATTEMPTS):
-            draft, answer = await self._draft(rule)
-            if draft.is_empty:
-                return answer
+            tx, result = await self._prepare(func)
+            if tx.is_empty:
+                return result
             id = transaction and _attempt_id(transaction, attempt)
-            change = draft.transaction(author, request, self.member, id)
+            change = tx.transaction(requestor, request, self.member, id)
             outcome = await commit(change)
-            if transaction is not None and isinstance(outcome, Committed) and self._is_of_another(outcome, change):
-                raise _done(transaction, outcome)
+            if transaction is not None and isinstance(outcome, Committed) and self._is_earlier_attempt(outcome, change):
+                raise _already_committed_error(transaction, outcome)
             if isinstance(outcome, Expired) and transaction is not None:
-                raise _forgotten(transaction)
+                raise _too_old_error(transaction)
             if not isinstance(outcome, Conflict | Expired):
-                return answer
+                return result
             # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
-            await trio.sleep(random.uniform(0, _PAUSE * attempt))
+            await trio.sleep(random.uniform(0, _BACKOFF_STEP * attempt))
         raise NodeError(f"{request}: gave up after {_ATTEMPTS} conflicts with other changes, try again")
 
     def new_id(self) -> str:
@@ -206,16 +209,16 @@ class Store:
             Invalid: The ID is malformed or too old to check.
         """
         try:
-            born = born_of(transaction)
+            born = creation_index(transaction)
         except ValueError:
             raise Invalid(f"Invalid transaction ID {transaction}: get one from GET /internal/transaction") from None
         await self.barrier()
         state = self.log.state
-        if born + 1 < state.first_answered:
-            raise _forgotten(transaction)
+        if born + 1 < state.oldest_result_index:
+            raise _too_old_error(transaction)
         _check_not_done(state, transaction)
 
-    def _is_of_another(self, outcome: Committed, change: Transaction) -> bool:
+    def _is_earlier_attempt(self, outcome: Committed, change: Transaction) -> bool:
         """Return whether a commit under this transaction ID certainly came from an earlier, delayed attempt.
 
         That is the case if the log entry lacks a key that this attempt wrote, such as a newly generated object ID.
@@ -223,7 +226,7 @@ class Store:
         since = self.log.changes_since(outcome.index - 1)
         return bool(since and {(one.table, one.group, one.name) for one in change.writes}.difference(since[0].keys))
 
-    async def _draft(self, rule: Callable[[Draft], T]) -> tuple[Draft, T]:
+    async def _prepare(self, func: Callable[[Tx], T]) -> tuple[Tx, T]:
         """Run a transaction function, and return the open transaction and the function's result.
 
         Raft validates writes at commit time. An error or an empty transaction depends only on reads, so the function is
@@ -232,58 +235,58 @@ class Store:
         Raises:
             Unavailable: Such a result could not be confirmed with the cluster.
         """
-        draft = Draft(self.log.state)
+        tx = Tx(self.log.state)
         try:
-            answer = rule(draft)
-            if not draft.is_empty:
-                return draft, answer
+            result = func(tx)
+            if not tx.is_empty:
+                return tx, result
         except NodeError:
             pass
         stale = await self.barrier()
-        draft = Draft(self.log.state)
+        tx = Tx(self.log.state)
         try:
-            answer = rule(draft)
+            result = func(tx)
         except NodeError as error:
             if stale is not None:
                 raise Unavailable(
-                    self.excluded or f"{_UNCONFIRMED}. According to the local database: {error}"
+                    self.exclusion_reason or f"{_UNCONFIRMED}. According to the local database: {error}"
                 ) from error
             raise
-        if stale is not None and draft.is_empty:
-            raise Unavailable(self.excluded or _UNCONFIRMED)
-        return draft, answer
+        if stale is not None and tx.is_empty:
+            raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
+        return tx, result
 
-    async def _commit(self, change: Transaction, undo: Undo | None, waits: bool, joins: bool) -> object:
+    async def _commit(self, change: Transaction, undo: Rollback | None, waits: bool, joins: bool) -> object:
         try:
             if undo is None and not waits:
                 return await self.log.commit(change)
-            with self._receipts.added(self.log.state, change) as with_receipt:
-                return await self._find_out(with_receipt, undo, joins)
+            with self._commit_markers.with_marker(self.log.state, change) as with_marker:
+                return await self._commit_until_known(with_marker, undo, joins)
         except NotProposed as error:
-            raise Unavailable(self._no_quorum(error)) from error
+            raise Unavailable(self._no_quorum_message(error)) from error
         except DiskFull as error:
             raise Unavailable(
                 "The disk of this member is full: it is read-only until space is freed on the file system of "
                 "its state directory. Nothing was changed; use another member, or free up space"
             ) from error
         except Outdated as error:
-            raise Unavailable(outdated(self.view(), error.needed)) from error
+            raise Unavailable(outdated_message(self.view(), error.needed)) from error
         except Superseded as error:
             raise Unavailable(SUPERSEDED) from error
         except OutcomeUnknown as error:
-            raise Unavailable(self._unknown(error.transaction)) from error
+            raise Unavailable(self._outcome_unknown_message(error.transaction)) from error
         except MembershipRefused as error:
             raise NodeError(f"{change.request}: {error}; try again") from error
         except LogTooLarge as error:
             raise TooLarge(str(error)) from error
 
-    async def _find_out(self, change: Transaction, undo: Undo | None, joins: bool) -> Outcome:
+    async def _commit_until_known(self, change: Transaction, undo: Rollback | None, joins: bool) -> Outcome:
         """Commit a transaction, retrying under the same ID until its outcome is known.
 
         If the daemon stops first, the next daemon process determines the outcome from the database and local state
         files.
         """
-        may_be_logged = is_told = False
+        may_be_logged = client_notified = False
         try:
             while True:
                 try:
@@ -292,30 +295,30 @@ class Store:
                     if undo is None and not may_be_logged:
                         in_doubt.get()(Unavailable(self._with_missing(_IN_DOUBT)))
                     may_be_logged = True
-                except LogError:
-                    if known := self._known(change):
-                        return _unless_overtaken(known, undo is None and may_be_logged)
-                    if not may_be_logged or (self.excluded and (undo is None or joins)):
+                except RaftError:
+                    if known := self._local_outcome(change):
+                        return _check_not_abandoned(known, undo is None and may_be_logged)
+                    if not may_be_logged or (self.exclusion_reason and (undo is None or joins)):
                         raise
                     # A leaving server keeps its whole log, which decides the outcome.
-                    if self.excluded and not is_told:
-                        is_told = True
+                    if self.exclusion_reason and not client_notified:
+                        client_notified = True
                         in_doubt.get()(Unavailable(_UNTIL_IT_LEAVES))
                 else:
-                    return _unless_overtaken(self._known(change) or outcome, undo is None and may_be_logged)
-                await trio.sleep(_AGAIN)
+                    return _check_not_abandoned(self._local_outcome(change) or outcome, undo is None and may_be_logged)
+                await trio.sleep(_RETRY_INTERVAL)
         except trio.Cancelled:
             if undo is not None:
-                undo.leave()
+                undo.discard()
             raise
 
-    def _known(self, change: Transaction) -> Outcome | None:
+    def _local_outcome(self, change: Transaction) -> Outcome | None:
         """Return the outcome of a transaction with a commit marker from the local database, or None if unknown."""
-        index = receipt_index(self.log.state, change)
-        return Committed(index) if index else self.log.state.answer(change.id)
+        index = marker_index(self.log.state, change)
+        return Committed(index) if index else self.log.state.outcome(change.id)
 
     @property
-    def excluded(self) -> str:
+    def exclusion_reason(self) -> str:
         """Error message explaining that this server was excluded from its cluster, or "" if it was not."""
         if self.log.is_superseded:
             return SUPERSEDED
@@ -328,26 +331,26 @@ class Store:
             Unavailable: There is no quorum.
         """
         if missing := self.log.status().missing:
-            raise Unavailable(self._no_quorum(NotProposed(missing)))
+            raise Unavailable(self._no_quorum_message(NotProposed(missing)))
 
-    def _no_quorum(self, error: NotProposed) -> str:
+    def _no_quorum_message(self, error: NotProposed) -> str:
         """Return the error message for a write without quorum, naming the unreachable members."""
-        if self.excluded:
-            return self.excluded
+        if self.exclusion_reason:
+            return self.exclusion_reason
         names = self._names(error.missing)
         if not names:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"
         return f"No quorum: nothing was changed. Start the missing members or restore their network: {names}"
 
-    def _unknown(self, transaction: str) -> str:
+    def _outcome_unknown_message(self, transaction: str) -> str:
         return self._with_missing(
             f"outcome unknown, transaction {transaction}: repeat the request with the header "
             f"X-LXD-Node-Transaction: {transaction}"
         )
 
-    def _with_missing(self, words: str) -> str:
+    def _with_missing(self, message: str) -> str:
         names = self._names(self.log.status().missing)
-        return f"{words}. First start the missing members or restore their network: {names}" if names else words
+        return f"{message}. First start the missing members or restore their network: {names}" if names else message
 
     def _names(self, numbers: Sequence[int]) -> str:
         known = dict(self.view().all(MEMBERS))
@@ -355,14 +358,14 @@ class Store:
         return ", ".join(f"{member.name} ({member.address})" for member in members)
 
 
-def _unless_overtaken(outcome: Outcome, is_given_up: bool) -> Outcome:
+def _check_not_abandoned(outcome: Outcome, is_abandoned: bool) -> Outcome:
     """Return a transaction's outcome, unless it conflicted or expired after its client stopped waiting.
 
     Raises:
         Unavailable: The client has stopped waiting, so the transaction must not be retried.
     """
-    if is_given_up and isinstance(outcome, Conflict | Expired):
-        raise Unavailable(_OVERTAKEN)
+    if is_abandoned and isinstance(outcome, Conflict | Expired):
+        raise Unavailable(_CONFLICT_WHILE_IN_DOUBT)
     return outcome
 
 
@@ -372,32 +375,32 @@ def _attempt_id(transaction: str, attempt: int) -> str:
     A conflict is recorded as an ID's final result, so each retry needs its own ID. The IDs are deterministic, so a
     repeated request gets the same ones.
     """
-    return transaction if attempt == 0 else new_id(born_of(transaction), f"{transaction} {attempt}")
+    return transaction if attempt == 0 else new_id(creation_index(transaction), f"{transaction} {attempt}")
 
 
-def _unless_done(transaction: str, rule: Callable[[Draft], T], draft: Draft) -> T:
+def _run_unless_committed(transaction: str, func: Callable[[Tx], T], tx: Tx) -> T:
     """Run a transaction function unless an earlier request with the same client-supplied ID has committed.
 
     That can happen at any time, and the function would then fail on the names that it had itself taken.
     """
-    _check_not_done(draft.state, transaction)
-    return rule(draft)
+    _check_not_done(tx.state, transaction)
+    return func(tx)
 
 
 def _check_not_done(state: State, transaction: str) -> None:
     for attempt in range(_ATTEMPTS):
-        outcome = state.answer(_attempt_id(transaction, attempt))
+        outcome = state.outcome(_attempt_id(transaction, attempt))
         if outcome is None:
             return
         if isinstance(outcome, Committed):
-            raise _done(transaction, outcome)
+            raise _already_committed_error(transaction, outcome)
 
 
-def _done(transaction: str, outcome: Committed) -> AlreadyDone:
+def _already_committed_error(transaction: str, outcome: Committed) -> AlreadyDone:
     return AlreadyDone(f"transaction {transaction} was committed at index {outcome.index}")
 
 
-def _forgotten(transaction: str) -> Invalid:
+def _too_old_error(transaction: str) -> Invalid:
     return Invalid(
         f"This request changed nothing: transaction {transaction} is too old to determine whether it was "
         "already committed. Check the current state, then retry without the transaction ID"

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lxdnode.node.wire import keypair
+from lxdnode.node.tls import keypair
 from scripts.busybox import assemble, find_busybox, unified
 from tests.bench.footprint import Footprint
 from tests.harness.daemons import Cluster, within
@@ -77,7 +77,7 @@ def _run(cluster: Cluster, directory: Path, options: argparse.Namespace) -> int:
 
 def _furnish(cluster: Cluster, directory: Path, options: argparse.Namespace) -> None:
     """Create the containers to list, the image to upload and a client certificate."""
-    pair = keypair.make()
+    pair = keypair.generate()
     keypair.save(directory, "client", pair)
     body = "".join(line for line in pair.certificate.splitlines() if not line.startswith("-----"))
     cluster[1].post("/1.0/certificates", {"type": "client", "name": "load", "certificate": body})

@@ -55,7 +55,7 @@ def _join(cluster: Cluster) -> None:
         server.patch("/1.0", {"config": {"core.https_address": server.address, "core.trust_password": PASSWORD}})
         address = f"https://{server.address}"
         one.lxc("remote", "add", server.name, address, "--accept-certificate", f"--password={PASSWORD}")
-    done = one.ask("POST", "/1.0/images", unified(assemble(find_busybox())))
+    done = one.call("POST", "/1.0/images", unified(assemble(find_busybox())))
     one.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
 
 
@@ -95,14 +95,14 @@ def _fill(server: Daemon, files: int) -> None:
 
 def _timed(cluster: Cluster, target: Daemon, *words: str) -> tuple[float, ...]:
     """Run an `lxc` command and return its duration in seconds, the bytes sent and the bytes used on the target."""
-    before, began = cluster.switch.passed(1), time.monotonic()
+    before, began = cluster.switch.bytes_transferred(1), time.monotonic()
     cluster[1].lxc(*words, timeout=600)
-    seconds, sent = time.monotonic() - began, cluster.switch.passed(1) - before
+    seconds, sent = time.monotonic() - began, cluster.switch.bytes_transferred(1) - before
     return seconds, sent, target.get("/1.0/storage-pools/to/resources")["space"]["used"]
 
 
 def _write(server: Daemon, number: int) -> None:
-    server.ask("POST", f"{PATH}/file{number}", os.urandom(FILE))
+    server.call("POST", f"{PATH}/file{number}", os.urandom(FILE))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from statistics import median
 
 from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Daemon
-from tests.harness.lxd import Neighbours
+from tests.harness.lxd import InteropPair
 
 DRIVERS = ("btrfs", "dir")
 AT_ONCE = 8
@@ -28,7 +28,7 @@ def main() -> int:
     options = _parse()
     directory = Path(tempfile.mkdtemp(prefix="lxdn-storage-"))
     directory.chmod(0o711)
-    neighbours = Neighbours(directory, f"ls{os.getpid():x}", "10.94.0")
+    neighbours = InteropPair(directory, f"ls{os.getpid():x}", "10.94.0")
     times: Times = defaultdict(list)
     try:
         neighbours.start()
@@ -83,7 +83,7 @@ class Pool:
 
     def take(self, image: bytes) -> None:
         """Import an image and create a first container from it, which may unpack the image."""
-        self._server.ask("POST", "/1.0/images", image)
+        self._server.call("POST", "/1.0/images", image)
         self.create(hashlib.sha256(image).hexdigest(), "first")
         self._server.delete(f"{CONTAINERS}/first")
 

@@ -17,15 +17,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from lxdnode.node.wire import keypair
-from lxdnode.raft import segments
-from lxdnode.raft.disk import Directory
-from lxdnode.raft.journal import Identity
-from lxdnode.raft.state import State
-from lxdnode.raft.transaction import Members, encode
+from lxdnode.node.tls import keypair
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.fsm.transaction import Members, encode
+from lxdnode.raft.storage import wal
+from lxdnode.raft.storage.disk import Directory
+from lxdnode.raft.storage.log import Identity
 from tests.bench.etcd import Etcd, measure_gateway, measure_grpc
-from tests.harness.changes import member_put, transaction
 from tests.harness.daemons import within
+from tests.harness.raft.transactions import member_put, transaction
 
 ROOT = Path(__file__).parents[2]
 MEMBERS = (1, 2, 3)
@@ -41,11 +41,11 @@ class Store:
     """Three lxd-node Raft members as subprocesses. Each command gets a one-line response."""
 
     def __init__(self, folder: Path, ports: list[int]) -> None:
-        keypair.save(folder, "server", keypair.make(["127.0.0.1"]))
+        keypair.save(folder, "server", keypair.generate(["127.0.0.1"]))
         initial = encode(transaction(State(), 1, writes=tuple(member_put(n, voter=True) for n in MEMBERS)))
         for number in MEMBERS:
             disk = Directory(folder / f"member-{number}")
-            segments.create(disk, Identity("bench", 1, number), Members(MEMBERS), initial)
+            wal.create(disk, Identity("bench", 1, number), Members(MEMBERS), initial)
             disk.close()
         command = [sys.executable, "-m", "tests.bench.store_member"]
         arguments = [str(folder), *map(str, ports)]

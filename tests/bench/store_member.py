@@ -16,15 +16,15 @@ from random import randbytes
 
 import trio
 
-from lxdnode.api.tls_listener import make_context
-from lxdnode.node import memory
+from lxdnode.api.server.tls_listener import make_context
+from lxdnode.node import garbage_collector
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.peers import RAFT_PROTOCOL, dial
-from lxdnode.node.wire import keypair
-from lxdnode.node.wire.tls import TLSStream
-from lxdnode.raft.errors import HelloRefused
-from lxdnode.raft.log import Log
-from lxdnode.raft.transaction import Put, Transaction
+from lxdnode.node.tls import keypair
+from lxdnode.node.tls.stream import TLSStream
+from lxdnode.raft.errors import HandshakeRejected
+from lxdnode.raft.fsm.transaction import Put, Transaction
+from lxdnode.raft.node import RaftNode
 
 KEYS = 100  # Keys per client, written in turn.
 
@@ -40,15 +40,15 @@ class Member:
         assert pair is not None
         self._pin = pair.fingerprint
         self._context = make_context(pair)
-        self._log = Log.open(folder / f"member-{number}", self._dial)
+        self._log = RaftNode.open(folder / f"member-{number}", self._dial)
 
     async def run(self) -> None:
-        memory.return_freed()
+        garbage_collector.tune_malloc()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._log.run)
             port = self._ports[self._number - 1]
             await nursery.start(trio.serve_tcp, self._accept, port)
-            nursery.start_soon(memory.collect)
+            nursery.start_soon(garbage_collector.collect)
             await self._obey()
             nursery.cancel_scope.cancel()
 
@@ -66,7 +66,7 @@ class Member:
             return await trio.to_thread.run_sync(function)
 
         stream = TLSStream(accepted, self._context)
-        with suppress(OSError, trio.BrokenResourceError, HelloRefused, IndexError):
+        with suppress(OSError, trio.BrokenResourceError, HandshakeRejected, IndexError):
             await stream.do_handshake(compute)
             await self._log.serve(stream, (await stream.receive_some(1))[0])
 

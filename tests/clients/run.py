@@ -93,7 +93,7 @@ def _ansible(member: Daemon, directory: Path) -> bool:
     """Run the playbook twice. The playbook itself checks that the second run changes nothing."""
     folder, home = _environment("ansible", ANSIBLE), directory / "ansible"
     home.mkdir()
-    image = member.ask("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
+    image = member.call("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
     member.post("/1.0/images/aliases", {"name": "bb", "target": image})
     inventory = home / "own.lxd.yml"
     inventory.write_text(f"plugin: community.general.lxd\nurl: unix:{member.socket}\ntype_filter: container\n")

@@ -8,15 +8,15 @@ import pytest
 
 from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Daemon
-from tests.harness.lxd import Neighbours, find_lxd
+from tests.harness.lxd import InteropPair, find_lxd
 
 
 @pytest.fixture(scope="module")
-def neighbours(directory: Path) -> Iterator[Neighbours]:
+def neighbours(directory: Path) -> Iterator[InteropPair]:
     """Both servers on one switch, each with a pool and a root disk in the default profile."""
     if find_lxd() is None:
         pytest.skip("no lxd on this host")
-    made = Neighbours(directory, f"lx{os.getpid():x}", "10.97.0")
+    made = InteropPair(directory, f"lx{os.getpid():x}", "10.97.0")
     try:
         yield made.start()
     finally:
@@ -24,7 +24,7 @@ def neighbours(directory: Path) -> Iterator[Neighbours]:
 
 
 @pytest.fixture(scope="module")
-def peers(neighbours: Neighbours, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Daemon]:
+def peers(neighbours: InteropPair, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Daemon]:
     """Both servers by name, each with the busybox image as `bb`."""
     file = tmp_path_factory.mktemp("image") / "bb.tar.gz"
     file.write_bytes(unified(assemble(find_busybox())))

@@ -17,10 +17,10 @@ from itertools import product
 from pathlib import Path
 
 from scripts.busybox import assemble, find_busybox, unified
-from tests.compat.goods import KINDS, Goods
+from tests.compat.transferables import KINDS, Transferable
 from tests.harness.daemons import PASSWORD, ApiError, Daemon, within
-from tests.harness.lxd import Neighbours
-from tests.harness.trees import Tree, lost
+from tests.harness.fs_compare import Tree, differences
+from tests.harness.lxd import InteropPair
 
 _STATES = {
     "container": ("stopped", "running"),
@@ -36,7 +36,7 @@ _SIZE, _MIDDLE = 10, 3 << 20
 
 
 @dataclass(frozen=True)
-class Way:
+class Scenario:
     """One row of the matrix. `killed` is the end to kill: "source", "target" or empty."""
 
     kind: str
@@ -55,19 +55,19 @@ class Way:
         return f"{self.kind:10}{self.state:16}{direction:10}{self.mode:7}{dies:13}"
 
 
-def ways() -> Iterator[Way]:
+def scenarios() -> Iterator[Scenario]:
     """Yield all scenarios."""
     for kind, states in _STATES.items():
         for state, source, mode in product(states, _SERVERS, _MODES):
-            yield Way(kind, state, source, mode)
+            yield Scenario(kind, state, source, mode)
     for kind, source, mode, killed in product(_STATES, _SERVERS, _MODES, ("source", "target")):
-        yield Way(kind, _STATES[kind][0], source, mode, killed)
+        yield Scenario(kind, _STATES[kind][0], source, mode, killed)
 
 
 class Matrix:
     """Runs scenarios in sequence between two servers that have the image `bb`."""
 
-    def __init__(self, neighbours: Neighbours) -> None:
+    def __init__(self, neighbours: InteropPair) -> None:
         self._neighbours = neighbours
         self._client = neighbours.lxd_node
         self._count = 0
@@ -75,19 +75,19 @@ class Matrix:
             words = (name, f"https://{address}", "--accept-certificate", f"--password={PASSWORD}")
             self._client.lxc("remote", "add", *words)
 
-    def go(self, way: Way) -> str:
+    def run_scenario(self, way: Scenario) -> str:
         """Run a scenario and describe its outcome."""
         self._count += 1
-        goods: Goods = KINDS[way.kind](f"{way.kind}-{self._count}", way.state)
+        goods: Transferable = KINDS[way.kind](f"{way.kind}-{self._count}", way.state)
         source, target = (self._neighbours.servers[name] for name in (way.source, way.target))
         try:
             goods.make(source, _SIZE if way.killed else 0)
-            return self._break_off(way, goods) if way.killed else self._copy(way, goods)
+            return self._interrupt(way, goods) if way.killed else self._copy(way, goods)
         finally:
             for server in (source, target):
                 goods.remove(server)
 
-    def _ask(self, way: Way, goods: Goods) -> str:
+    def _ask(self, way: Scenario, goods: Transferable) -> str:
         """Run the copy and return its error message, or "" on success."""
         words = (*goods.copy, goods.address(way.source), goods.target(way.target), "--mode", way.mode)
         try:
@@ -96,18 +96,18 @@ class Matrix:
             return "no answer within 60 s"
         return done.stderr.decode().strip().replace("\n", "; ") or "failed" if done.returncode else ""
 
-    def _copy(self, way: Way, goods: Goods) -> str:
+    def _copy(self, way: Scenario, goods: Transferable) -> str:
         if words := self._ask(way, goods):
             return f"refused: {words}"
         source, target = (self._neighbours.servers[name] for name in (way.source, way.target))
         was = goods.look(source)
-        if differs := lost(was, goods.look(target)):
+        if differs := differences(was, goods.look(target)):
             return f"differs: {differs}"
         goods.use(target)
-        differs = lost(_odd(was), _odd(goods.look(target)))
+        differs = differences(_odd(was), _odd(goods.look(target)))
         return f"differs once it is used: {differs}" if differs else "equal"
 
-    def _break_off(self, way: Way, goods: Goods) -> str:
+    def _interrupt(self, way: Scenario, goods: Transferable) -> str:
         """Kill one end midway, restart it and describe what is left."""
         source, target = (self._neighbours.servers[name] for name in (way.source, way.target))
         victim = source if way.killed == "source" else target
@@ -122,7 +122,7 @@ class Matrix:
         self._neighbours.revive(victim)
         if not words:  # In relay mode, `lxc` downloads the whole image before it uploads.
             return "done all the same"
-        differs, left = lost(was, goods.look(source)), _left(target, before)
+        differs, left = differences(was, goods.look(source)), _left(target, before)
         found = [f"the source differs: {differs}"] * bool(differs) + [f"left: {', '.join(left)}"] * bool(left)
         return "; ".join([*(found or ["nothing left, the source as it was"]), f"again: {self._copy(way, goods)}"])
 
@@ -147,12 +147,12 @@ def _left(server: Daemon, before: set[str]) -> list[str]:
     return []
 
 
-def _go_all(matrix: Matrix, chosen: list[Way]) -> int:
+def _run_all(matrix: Matrix, chosen: list[Scenario]) -> int:
     """Run the scenarios, print a line for each and return the number of failures."""
     faults = 0
     for way in chosen:
         try:
-            outcome = matrix.go(way)
+            outcome = matrix.run_scenario(way)
         except (AssertionError, ApiError, OSError) as error:
             outcome = f"FAILED: {error}"
         print(way, outcome, flush=True)
@@ -162,16 +162,16 @@ def _go_all(matrix: Matrix, chosen: list[Way]) -> int:
 
 def main(words: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Clean up on SIGTERM too.
-    chosen = [way for way in ways() if set(words) <= set(str(way).split())]
+    chosen = [way for way in scenarios() if set(words) <= set(str(way).split())]
     folder = Path(tempfile.mkdtemp(prefix="lxd-node-matrix-"))
     folder.chmod(0o711)
-    neighbours = Neighbours(folder, f"lm{os.getpid():x}", "10.97.2")
+    neighbours = InteropPair(folder, f"lm{os.getpid():x}", "10.97.2")
     (folder / "bb.tar.gz").write_bytes(unified(assemble(find_busybox())))
     try:
         neighbours.start()
         for server in neighbours.servers.values():
             server.lxc("image", "import", f"{folder}/bb.tar.gz", "--alias", "bb")
-        return 1 if _go_all(Matrix(neighbours), chosen) else 0
+        return 1 if _run_all(Matrix(neighbours), chosen) else 0
     finally:
         neighbours.stop()
         shutil.rmtree(folder, ignore_errors=True)

@@ -16,14 +16,15 @@ import pytest
 import trio
 
 import lxdnode.node
-from lxdnode.node.history.entries import HIDDEN, ask, find
+from lxdnode.node.history.entries import HIDDEN, find, parse_query
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.profiles import rules as profile_rules
+from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.store.documents import Draft, Table, View
-from lxdnode.raft import archive, recovery
-from lxdnode.raft.log import Log
-from lxdnode.raft.state import State
+from lxdnode.node.store.tables import Table, Tx, View
+from lxdnode.raft import recovery
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.history import files as history_files
+from lxdnode.raft.node import RaftNode
 
 VERSIONS = sorted(path for path in Path(__file__).parent.iterdir() if (path / "raft").is_dir())
 
@@ -65,8 +66,8 @@ def test_every_record_round_trips_without_loss(version: Path) -> None:
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
 def test_history_is_complete(version: Path) -> None:
     contents = recovery.read(version / "raft")
-    assert contents.disk is not None and next(archive.forwards(contents.disk, 0))
-    wanted = ask({"since": "0"}, View(contents.state))
+    assert contents.disk is not None and next(history_files.read_oldest_first(contents.disk, 0))
+    wanted = parse_query({"since": "0"}, View(contents.state))
     found = find(contents.disk, wanted, [list(contents.tail)])
     assert found.gaps == []
     assert (found.entries[0].index, found.entries[-1].index) == (2, contents.position.index)
@@ -82,17 +83,17 @@ def test_history_is_complete(version: Path) -> None:
 async def test_old_raft_log_accepts_new_commits(version: Path, tmp_path: Path) -> None:
     shutil.copytree(version / "raft", tmp_path / "raft")
     contents = recovery.read(tmp_path / "raft")
-    draft = Draft(contents.state)
+    draft = Tx(contents.state)
     for _id, member in list(draft.all(MEMBERS)):
         alone = msgspec.structs.replace(member, voter=member.number == contents.identity.member)
         draft.put(MEMBERS, str(member.number), alone)
     change = draft.transaction("test", "alone", contents.identity.member)
-    recovery.renew(tmp_path / "new", contents, contents.identity.epoch + 1, change)
+    recovery.start_new_epoch(tmp_path / "new", contents, contents.identity.epoch + 1, change)
     async with trio.open_nursery() as nursery:
-        log = Log.open(tmp_path / "new")
+        log = RaftNode.open(tmp_path / "new")
         await nursery.start(log.run)
-        draft = Draft(log.state)
-        profile_rules.replace(draft, "web", "changed by this version", {"user.b": "2"}, {})
+        draft = Tx(log.state)
+        profile_db.replace(draft, "web", "changed by this version", {"user.b": "2"}, {})
         await log.commit(draft.transaction("test", "change", 1))
-        assert View(log.state).named(PROFILES, "web")[1].description == "changed by this version"
+        assert View(log.state).get_by_name(PROFILES, "web")[1].description == "changed by this version"
         nursery.cancel_scope.cancel()

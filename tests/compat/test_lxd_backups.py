@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Daemon, within
-from tests.harness.kernels import require_zfs
 from tests.harness.lxd import Lxd
+from tests.harness.requirements import require_zfs
 
 pytestmark = pytest.mark.slow
 
 CONFIGS = {"shared": {"user.note": "a: b"}, "privileged": {"security.privileged": "true"}}
 _LARGE = 16 << 20
-WORDS = {"shared": ["--compression", "zstd"], "privileged": []}
+EXPORT_ARGS = {"shared": ["--compression", "zstd"], "privileged": []}
 """Extra arguments for `lxc export`."""
 
 
@@ -33,11 +33,11 @@ def test_backup_is_imported_by_the_other_server(
         one.lxc("file", "push", "--uid", "1000", "--gid", "5", f"{tmp_path}/mark", f"{name}/root/mark")
         if moment == "first":
             one.lxc("snapshot", name, "before")
-    one.lxc("export", name, f"{tmp_path}/backup", *WORDS[kind])
+    one.lxc("export", name, f"{tmp_path}/backup", *EXPORT_ARGS[kind])
     if "security.privileged" in CONFIGS[kind] and target == "lxd-node":
         assert b"backups.trusted" in other.lxc("import", f"{tmp_path}/backup", check=False).stderr
         other.lxc("config", "set", "backups.trusted", "true")
-    other.lxc("import", _for(other, tmp_path / "backup"))
+    other.lxc("import", _importable_path(other, tmp_path / "backup"))
     assert CONFIGS[kind].items() <= other.get(_url(other, name))["config"].items()
     assert _mark(other, name) == (b"second", "1000", "5")
     other.lxc("restore", name, "before")
@@ -46,11 +46,11 @@ def test_backup_is_imported_by_the_other_server(
     other.lxc("export", name, f"{tmp_path}/back")
     other.lxc("delete", name)
     if source == "lxd":  # LXD uses a timestamp in the year 1 for containers that were never used.
-        one.lxc("import", _for(one, tmp_path / "back"))
+        one.lxc("import", _importable_path(one, tmp_path / "back"))
         one.lxc("delete", name)
 
 
-def _for(reader: Daemon, backup: Path) -> str:
+def _importable_path(reader: Daemon, backup: Path) -> str:
     """Return the path of the backup to import on a server, decompressed for LXD.
 
     LXD 5.0.2 reads a compressed backup several times through one descriptor and rewinds while the previous decompressor
@@ -63,7 +63,7 @@ def _for(reader: Daemon, backup: Path) -> str:
     return str(plain)
 
 
-def _pass_moments(server: Daemon, name: str, mark: Path) -> None:
+def _create_marked_snapshots(server: Daemon, name: str, mark: Path) -> None:
     """Write 0 and 1 to the marker file for the snapshots `s0` and `s1`, and then write 2."""
     for moment in range(3):
         mark.write_text(str(moment))
@@ -83,7 +83,7 @@ def optimized(peers: dict[str, Daemon], tmp_path_factory: pytest.TempPathFactory
     lxd.lxc("init", "bb", "streams", "--storage", "fast")
     (folder / "large").write_bytes(os.urandom(_LARGE))
     lxd.lxc("file", "push", f"{folder}/large", "streams/root/large")
-    _pass_moments(lxd, "streams", folder / "mark")
+    _create_marked_snapshots(lxd, "streams", folder / "mark")
     lxd.lxc("export", "streams", f"{folder}/backup", "--optimized-storage")
     yield folder / "backup"
     lxd.lxc("delete", "streams")
@@ -106,7 +106,7 @@ def test_optimized_backup_from_lxd_is_imported(peers: dict[str, Daemon], optimiz
         for moment in (0, 1):
             server.lxc("restore", "streams", f"s{moment}")
             assert _mark(server, "streams") == (str(moment).encode(), "1000", "5")
-        assert _left(server) == []
+        assert _leftovers(server) == []
     finally:
         server.lxc("delete", "--force", "streams", check=False)
         server.delete("/1.0/storage-pools/fast")
@@ -129,14 +129,14 @@ def test_optimized_backup_is_imported_by_both_servers(
 ) -> None:
     writer, other = peers["lxd-node"], peers[reader]
     writer.lxc("launch", "bb", "sent", "--storage", quick)
-    _pass_moments(writer, "sent", tmp_path / "mark")
+    _create_marked_snapshots(writer, "sent", tmp_path / "mark")
     writer.lxc("export", "sent", f"{tmp_path}/backup", "--optimized-storage")
     writer.lxc("delete", "--force", "sent")
     with tarfile.open(tmp_path / "backup") as tarball:
         streams = [name for name in tarball.getnames() if name.endswith(".bin")]
         assert streams == ["backup/snapshots/s0.bin", "backup/snapshots/s1.bin", "backup/container.bin"]
 
-    other.lxc("import", _for(other, tmp_path / "backup"))
+    other.lxc("import", _importable_path(other, tmp_path / "backup"))
     assert _mark(other, "sent") == (b"2", "1000", "5")
     for moment in (0, 1):
         other.lxc("restore", "sent", f"s{moment}")
@@ -159,7 +159,7 @@ def tank(peers: dict[str, Daemon]) -> Iterator[str]:
 def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tank: str, tmp_path: Path) -> None:
     lxd, server = peers["lxd"], peers["lxd-node"]
     lxd.lxc("init", "bb", "sent", "--storage", tank)
-    _pass_moments(lxd, "sent", tmp_path / "mark")
+    _create_marked_snapshots(lxd, "sent", tmp_path / "mark")
     lxd.lxc("export", "sent", f"{tmp_path}/theirs", "--optimized-storage")
     lxd.lxc("delete", "sent")
     server.lxc("config", "set", "backups.trusted", "true")
@@ -169,7 +169,7 @@ def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tan
     server.lxc("stop", "--force", "sent")
     with tarfile.open(tmp_path / "ours") as tarball:
         assert tarball.getmember("backup/container.bin").size < tarball.getmember("backup/snapshots/s0.bin").size / 2
-    lxd.lxc("import", _for(lxd, tmp_path / "ours"))
+    lxd.lxc("import", _importable_path(lxd, tmp_path / "ours"))
     for one in (server, lxd):
         assert _mark(one, "sent") == (b"2", "1000", "5")
         for moment in (1, 0):
@@ -186,16 +186,16 @@ def test_crash_during_optimized_import_leaves_nothing_behind(
     server.post("/1.0/storage-pools", {"name": "fast", "driver": driver})
     headers = {"Content-Type": "application/octet-stream"}
     assert server.request("POST", "/1.0/containers", optimized.read_bytes(), headers)[0] == 202
-    within(10, "streams are received", lambda: _left(server))
+    within(10, "streams are received", lambda: _leftovers(server))
     server.kill()
     server.start().wait_ready()
-    assert _left(server) == [] and server.get("/1.0/containers") == []
+    assert _leftovers(server) == [] and server.get("/1.0/containers") == []
     server.lxc("import", str(optimized))
     server.lxc("delete", "streams")
     server.delete("/1.0/storage-pools/fast")
 
 
-def _left(server: Daemon) -> list[Path]:
+def _leftovers(server: Daemon) -> list[Path]:
     """Return the temporary files of an import that is in progress or was interrupted."""
     assert server.process is not None
     state = Path(f"/proc/{server.process.pid}/root{server.directory}")

@@ -7,7 +7,7 @@ import pytest
 
 from scripts import busybox
 from tests.harness.daemons import PASSWORD, ApiError
-from tests.harness.lxd import Neighbours
+from tests.harness.lxd import InteropPair
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +16,7 @@ IMAGES = "/1.0/images"
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
 @pytest.mark.parametrize("kind", ["unified", "split", "private"])
-def test_image_is_downloaded(neighbours: Neighbours, tmp_path: Path, source: str, target: str, kind: str) -> None:
+def test_image_is_downloaded(neighbours: InteropPair, tmp_path: Path, source: str, target: str, kind: str) -> None:
     servers = neighbours.servers
     one, other, parts = servers[source], servers[target], busybox.assemble(busybox.find_busybox())
     halves = busybox.split(parts, squashfs=True) if kind == "split" else (busybox.unified(parts),)
@@ -55,7 +55,7 @@ def test_image_is_downloaded(neighbours: Neighbours, tmp_path: Path, source: str
 @pytest.mark.parametrize("kind", ["split", "unified"])
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
 def test_image_is_pushed(
-    neighbours: Neighbours, tmp_path: Path, source: str, target: str, kind: str, mode: str
+    neighbours: InteropPair, tmp_path: Path, source: str, target: str, kind: str, mode: str
 ) -> None:
     one, other, parts = neighbours.servers[source], neighbours.servers[target], busybox.assemble(busybox.find_busybox())
     halves = busybox.split(parts) if kind == "split" else (busybox.unified(parts),)

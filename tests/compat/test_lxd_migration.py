@@ -6,39 +6,39 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.matrix import Matrix, Way
-from tests.harness.counter import Counter, can
+from tests.compat.matrix import Matrix, Scenario
 from tests.harness.daemons import Daemon
-from tests.harness.lxd import Neighbours
+from tests.harness.lxd import InteropPair
+from tests.harness.workloads.criu_counter import Counter, requires_criu
 
 pytestmark = pytest.mark.slow
 
 
-WAYS = [
-    Way("container", "running", "lxd", "pull"),
-    Way("container", "stopped", "lxd-node", "push"),
-    Way("volume", "unused", "lxd", "relay"),
-    Way("volume", "unused", "lxd-node", "pull"),
-    Way("volume", "with a snapshot", "lxd", "pull"),
-    Way("image", "split", "lxd", "pull"),
+SCENARIOS = [
+    Scenario("container", "running", "lxd", "pull"),
+    Scenario("container", "stopped", "lxd-node", "push"),
+    Scenario("volume", "unused", "lxd", "relay"),
+    Scenario("volume", "unused", "lxd-node", "pull"),
+    Scenario("volume", "with a snapshot", "lxd", "pull"),
+    Scenario("image", "split", "lxd", "pull"),
 ]
 """A subset of the scenarios that `scripts/compare migration` runs."""
 
 
 @pytest.fixture(scope="module")
-def matrix(neighbours: Neighbours, peers: dict[str, Daemon]) -> Matrix:
+def matrix(neighbours: InteropPair, peers: dict[str, Daemon]) -> Matrix:
     """Both servers, with the image `bb`."""
     return Matrix(neighbours)
 
 
-@pytest.mark.parametrize("way", WAYS, ids=lambda way: " ".join(str(way).split()))
-def test_copy_is_identical_on_target(matrix: Matrix, way: Way) -> None:
-    assert matrix.go(way) == "equal"
+@pytest.mark.parametrize("way", SCENARIOS, ids=lambda way: " ".join(str(way).split()))
+def test_copy_is_identical_on_target(matrix: Matrix, way: Scenario) -> None:
+    assert matrix.run_scenario(way) == "equal"
 
 
 @pytest.mark.parametrize("killed", ["source", "target"])
 def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -> None:
-    found = matrix.go(Way("container", "stopped", "lxd", "pull", killed))
+    found = matrix.run_scenario(Scenario("container", "stopped", "lxd", "pull", killed))
     assert found == "nothing left, the source as it was; again: equal"
 
 
@@ -54,7 +54,7 @@ def test_container_that_ran_on_lxd_starts_on_lxd_node(peers: dict[str, Daemon]) 
     assert ours.lxc("exec", "-T", name, "--", "stat", "-c", "%u", "/root").stdout == b"0\n"
 
 
-@can
+@requires_criu
 def test_stateful_snapshot_is_copied_to_lxd(peers: dict[str, Daemon]) -> None:
     """The other direction does not work: CRIU may not look up LXD's own mounts on this host."""
     lxd, ours, name = peers["lxd"], peers["lxd-node"], "stateful"

@@ -6,20 +6,20 @@ import pytest
 
 from scripts.busybox import Entry, assemble, find_busybox, unified
 from tests.harness import templates
-from tests.harness.lxd import Neighbours
+from tests.harness.lxd import InteropPair
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("name", ["lxd", "lxd-node"])
 @pytest.mark.parametrize("half", [0, 1])
-def test_templates_render_the_recorded_output(neighbours: Neighbours, name: str, half: int) -> None:
+def test_templates_render_the_recorded_output(neighbours: InteropPair, name: str, half: int) -> None:
     cases = dict(list(templates.CASES.items())[half::2])  # One start renders at most 64 templates.
     server = neighbours.servers[name]
     files = [Entry(f"templates/{number}.tpl", 0o644, text.encode()) for number, text in enumerate(cases)]
     metadata = (Entry("metadata.yaml", 0o644, templates.metadata(len(files))), Entry("templates"), *files)
     image = unified(replace(assemble(find_busybox()), metadata=metadata), compress=False)
-    fingerprint = server.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    fingerprint = server.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     server.lxc("launch", fingerprint, "c1", *(f"-c={key}={value}" for key, value in templates.CONTEXT.config.items()))
     try:
         rendered = {

@@ -13,10 +13,10 @@ import pytest
 from pylxd import Client
 from pylxd.exceptions import LXDAPIException, NotFound
 
-from lxdnode.node.wire.keypair import make, save
+from lxdnode.node.tls.keypair import generate, save
 from scripts.busybox import assemble, find_busybox, unified
-from tests.harness.api import free_port
 from tests.harness.daemons import PASSWORD, Daemon
+from tests.harness.inprocess_api import free_port
 
 pytestmark = [
     pytest.mark.slow,
@@ -70,7 +70,7 @@ def client(direct: None) -> Iterator[Any]:
             "member_config": [{"entity": "storage-pool", "name": "default", "key": "source", "value": ""}],
         }
         second.put("/1.0/cluster", join)
-        save(folder, "client", make())
+        save(folder, "client", generate())
         pair = (str(folder / "client.crt"), str(folder / "client.key"))
         server = str(first.directory / "cluster.crt")
         made = Client(endpoint=f"https://{addresses[0]}", cert=pair, verify=server)

@@ -8,18 +8,18 @@ from contextlib import contextmanager
 
 import pytest
 
-from lxdnode.drivers.host import cgroup
-from lxdnode.drivers.host.cgroup import Groups, Layout, detect, freezing, remove
+from lxdnode.drivers.linux import cgroup
+from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, detect, freeze_setting, remove
 
 
 @contextmanager
-def made(layout: Layout) -> Iterator[Groups]:
+def made(layout: Layout) -> Iterator[ContainerCgroups]:
     name = f"lxdn-kill-{os.getpid()}"
-    folder = freezing(layout, name)[0].parent
+    folder = freeze_setting(layout, name)[0].parent
     folder.mkdir()
     held = os.open(folder, os.O_PATH)
     try:
-        yield Groups(layout, os.getpid(), name)
+        yield ContainerCgroups(layout, os.getpid(), name)
     finally:
         os.close(held)
         remove(layout, [name])

@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import tree
+from lxdnode.drivers.storage import fsutil
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ async def test_enospc_is_reported_in_one_line(tmp_path: Path, small: Path) -> No
     source.mkdir()
     (source / "large").write_bytes(b"x" * (1 << 20))
     with pytest.raises(DriverError, match=r"^rsync failed: No space left on device: free up disk space$"):
-        await tree.copy(source, small)
+        await fsutil.copy(source, small)
 
 
 async def test_captured_stderr_is_bounded() -> None:

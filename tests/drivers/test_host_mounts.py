@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers import jail
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import idmap
-from lxdnode.drivers.runtime.mounts import hold
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.lxc.mounts import bind_on_host
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounts are root's")
@@ -29,7 +29,7 @@ def shared(tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.parametrize(
     "give",
     [
-        lambda source, target: hold(source, target, recursive=True, read_only=True),
+        lambda source, target: bind_on_host(source, target, recursive=True, read_only=True),
         lambda source, target: idmap.mount(source, target, ()),
     ],
     ids=["read-only disk", "root"],
@@ -48,4 +48,4 @@ def test_unmount_does_not_propagate_to_host(shared: Path, tmp_path: Path, give: 
 async def test_sandbox_cannot_write_sysctls() -> None:
     pattern = "/proc/sys/kernel/core_pattern"
     with pytest.raises(DriverError, match="Read-only file system"):
-        await jail.run("sh", "-c", f'read -r now <{pattern}; echo "$now" >{pattern}')
+        await sandbox.run("sh", "-c", f'read -r now <{pattern}; echo "$now" >{pattern}')

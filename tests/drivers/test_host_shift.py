@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.host.idmap import Entry, Range, can_map
-from lxdnode.drivers.host.shift import shift
+from lxdnode.drivers.linux.idmap import Entry, Range, supports_idmapped_mount
+from lxdnode.drivers.linux.idmap_shift import shift
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
 
@@ -43,7 +43,7 @@ def owners(root: Path) -> dict[str, tuple[int, int, int]]:
 
 def test_shift_round_trip(tree: Path) -> None:
     before, outside = owners(tree), Path("/etc/passwd").stat()
-    entries = Range(500_000, 65_536).whole()
+    entries = Range(500_000, 65_536).full_map()
     shift(tree, (), entries)
     assert owners(tree) == {path: (500_000 + uid, 500_000 + gid, mode) for path, (uid, gid, mode) in before.items()}
     shift(tree, entries, ())
@@ -53,7 +53,7 @@ def test_shift_round_trip(tree: Path) -> None:
 
 def test_shift_includes_acls_and_file_capabilities(tree: Path) -> None:
     """A program keeps its file capabilities, which then belong to container root."""
-    program, entries = tree / "home/user/file", Range(500_000, 65_536).whole()
+    program, entries = tree / "home/user/file", Range(500_000, 65_536).full_map()
     run("setfacl", "-m", "u:7:r,g:8:rw", str(program))
     run("setfacl", "-d", "-m", "g:4:rx", str(tree / "home"))
     run("setcap", "cap_net_raw+ep", str(program))
@@ -74,21 +74,21 @@ def test_shift_handles_very_deep_trees(tree: Path) -> None:
         above, bottom = bottom, os.open("d", os.O_RDONLY, dir_fd=bottom)
         os.close(above)
     os.close(bottom)
-    shift(tree, (), Range(500_000, 65_536).whole())
+    shift(tree, (), Range(500_000, 65_536).full_map())
     assert run("find", str(tree), "-uid", "-500000") == ""
     run("rm", "-r", str(tree))
 
 
 def test_hard_linked_file_is_shifted_once(tree: Path) -> None:
     (tree / "home/other").hardlink_to(tree / "home/user/file")
-    shift(tree, (), Range(500_000, 1_000_000).whole())
+    shift(tree, (), Range(500_000, 1_000_000).full_map())
     assert owners(tree)["home/other"][:2] == (501_000, 501_001)
 
 
 @pytest.mark.parametrize("forth", [True, False])
 def test_interrupted_shift_is_resumed(tree: Path, forth: bool) -> None:
     # The range includes its own host IDs, so a double shift raises no error.
-    entries = Range(500_000, 1_000_000).whole()
+    entries = Range(500_000, 1_000_000).full_map()
     old, new = ((), entries) if forth else (entries, ())
     if not forth:
         shift(tree, (), entries)
@@ -101,7 +101,7 @@ def test_interrupted_shift_is_resumed(tree: Path, forth: bool) -> None:
 
 def test_unmapped_ids_are_left_unchanged(tree: Path) -> None:
     """A file whose UID is beyond an isolated container's range keeps its owner for a wider map."""
-    wide, narrow = Range(500_000, 1_000_000).whole(), Range(700_000, 65_536).whole()
+    wide, narrow = Range(500_000, 1_000_000).full_map(), Range(700_000, 65_536).full_map()
     os.chown(tree / "home", 70_000, 0)
     before = owners(tree)
     shift(tree, (), narrow)
@@ -113,10 +113,10 @@ def test_unmapped_ids_are_left_unchanged(tree: Path) -> None:
 
 
 def test_idmapped_mount_support_is_probed(tmp_path: Path) -> None:
-    assert can_map(Path("/dev/shm"))
-    assert can_map(tmp_path)
+    assert supports_idmapped_mount(Path("/dev/shm"))
+    assert supports_idmapped_mount(tmp_path)
     with unmappable(tmp_path) as mounted:
-        assert not can_map(mounted)
+        assert not supports_idmapped_mount(mounted)
 
 
 def test_shift_ignores_unreadable_file_capabilities(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,7 +127,7 @@ def test_shift_ignores_unreadable_file_capabilities(tree: Path, monkeypatch: pyt
 
     run("setcap", "cap_net_raw+ep", str(tree / "su"))
     monkeypatch.setattr(os, "getxattr", refuse)
-    shift(tree, (), Range(500_000, 65_536).whole())
+    shift(tree, (), Range(500_000, 65_536).full_map())
     assert owners(tree)["su"] == (500_000, 500_000, 0o4755)
 
 
@@ -155,7 +155,7 @@ def test_shift_memory_does_not_grow_with_hard_links(tmp_path: Path) -> None:
         os.link(tmp_path / "file", tmp_path / f"\U0001f600{number:0250}")
     tracemalloc.start()
     try:
-        shift(tmp_path, (), Range(500_000, 65_536).whole())
+        shift(tmp_path, (), Range(500_000, 65_536).full_map())
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
@@ -166,7 +166,7 @@ def test_shift_changes_the_owner_of_immutable_files_and_keeps_their_flags(tree: 
     protected = [str(tree / "home/user"), str(tree / "home/user/file")]
     run("chattr", "+i", *protected)
     try:
-        shift(tree, (), Range(500_000, 65_536).whole())
+        shift(tree, (), Range(500_000, 65_536).full_map())
         assert owners(tree)["home/user/file"][:2] == (501_000, 501_001)
         with pytest.raises(PermissionError):
             (tree / "home/user/file").write_text("y")

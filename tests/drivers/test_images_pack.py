@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import IdMap, Range
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.pack import pack
 from lxdnode.drivers.images.unpack import detect, unpack
+from lxdnode.drivers.linux.idmap import IdMap, Range
 
 METADATA = b"architecture: x86_64\ncreation_date: 1700000000\n"
 
@@ -58,7 +58,7 @@ async def test_pack_unshifts_owners(volume: Path, tmp_path: Path) -> None:
     for path, uid, gid in (("", 100_000, 100_000), ("file", 101_000, 100_005), ("link", 100_007, 5)):
         os.chown(volume / "rootfs" / path, uid, gid, follow_symlinks=False)
     image, target = tmp_path / "image", tmp_path / "target"
-    image.write_bytes(await packed(volume, "none", Range(100_000, 65_536).whole()))
+    image.write_bytes(await packed(volume, "none", Range(100_000, 65_536).full_map()))
     target.mkdir()
     await unpack(image, target)
     found = [(target / "rootfs" / path).lstat() for path in ("", "file", "link")]

@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.metadata import Context, render_templates
-from lxdnode.drivers.runtime.files import Root
+from lxdnode.drivers.lxc.files import Root
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners are root's to set")
 CONTEXT = Context(
@@ -161,7 +161,7 @@ def test_path_with_nul_byte_is_rejected(volume: Path) -> None:
 
 def test_creating_parents_counts_toward_time_limit(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An empty template takes no steps, but creating its parents below long symlinks takes seconds."""
-    monkeypatch.setattr("lxdnode.drivers.images.metadata._SECONDS", 0)
+    monkeypatch.setattr("lxdnode.drivers.images.metadata._RENDER_CPU_SECONDS", 0)
     with pytest.raises(DriverError, match="CPU time limit"):
         render(volume, "", path="/new/made")
 

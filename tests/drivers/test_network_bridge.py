@@ -17,11 +17,11 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import addresses, interfaces, leases
-from lxdnode.drivers.network.dnsmasq import Host
+from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.firewall import table
 from lxdnode.drivers.network.network import Network
-from tests.harness.inside import inside
 from tests.harness.namespaces import run
+from tests.harness.run_in_netns import run_in_netns
 
 HWADDR = "00:16:3e:01:02:03"
 _LEASE_SCRIPT = '#!/bin/sh\n[ "$1" != bound ] || echo "$ip $router $dns $domain" >"$OUT"\n'
@@ -39,8 +39,8 @@ class Lab:
         keys = {key.replace("__", "."): value for key, value in config.items()}
         return Network(self.state, "br0", keys)
 
-    def start(self, network: Network, *hosts: Host) -> None:
-        inside(self.host, network.start, hosts)
+    def start(self, network: Network, *hosts: StaticLease) -> None:
+        run_in_netns(self.host, network.start, hosts)
 
     def addresses(self, device: str = "br0") -> set[str]:
         (link,) = json.loads(run("ip", "-j", "-n", self.host, "addr", "show", device))
@@ -82,7 +82,7 @@ def lab() -> Iterator[Lab]:
         run("ip", "-n", name, "link", "set", "lo", "up")
     lab = Lab(*names, state)
     yield lab
-    inside(lab.host, lab.network().delete)
+    run_in_netns(lab.host, lab.network().delete)
     for name in names:
         run("ip", "netns", "del", name)
     shutil.rmtree(state)
@@ -115,11 +115,11 @@ def test_client_gets_lease_dns_name_and_gateway(lab: Lab) -> None:
 
 def test_static_lease_changes_without_dnsmasq_restart(lab: Lab) -> None:
     network = lab.network(ipv4__address="10.99.1.1/24")
-    lab.start(network, Host("c1", HWADDR, "10.99.1.50"))
+    lab.start(network, StaticLease("c1", HWADDR, "10.99.1.50"))
     lab.attach()
     assert lab.lease()[0] == "10.99.1.50"
     pid = lab.dnsmasq()
-    lab.start(network, Host("c1", HWADDR, "10.99.1.60"))
+    lab.start(network, StaticLease("c1", HWADDR, "10.99.1.60"))
     assert lab.dnsmasq() == pid
     # The client requests its previous address, which is no longer assigned to it.
     assert lab.lease()[0] == "10.99.1.60"
@@ -159,7 +159,7 @@ table inet firewalld {
 """
 
 
-def fence(lab: Lab, firewall: str) -> str:
+def load_firewall(lab: Lab, firewall: str) -> str:
     """Load another firewall's rules on the host and return the resulting ruleset."""
     (lab.state / "fence").write_text(firewall)
     run("nsenter", f"--net=/run/netns/{lab.host}", "nft", "-f", str(lab.state / "fence"))
@@ -168,24 +168,24 @@ def fence(lab: Lab, firewall: str) -> str:
 
 @pytest.mark.parametrize("firewall", [_DOCKER % "", _FIREWALLD], ids=["docker", "firewalld"])
 def test_network_opens_foreign_firewall_and_cleans_up(lab: Lab, outside: str, firewall: str) -> None:
-    before = fence(lab, firewall)
+    before = load_firewall(lab, firewall)
     network = lab.network(ipv4__address="10.99.1.1/24", ipv4__nat="true")
     lab.start(network)
-    inside(lab.host, network.open_firewalls)
+    run_in_netns(lab.host, network.open_firewalls)
     lab.attach()
     address, gateway, *_ = lab.lease()
     run("ip", "-n", lab.client, "addr", "add", f"{address}/24", "dev", "eth0")
     run("ip", "-n", lab.client, "route", "add", "default", "via", gateway)
     assert reaches(lab, outside)
-    inside(lab.host, network.open_firewalls)
+    run_in_netns(lab.host, network.open_firewalls)
     assert lab.rules().count('comment "lxd-node-br0"') == 5
-    inside(lab.host, network.delete)
+    run_in_netns(lab.host, network.delete)
     assert lab.rules() == before
 
 
 def test_foreign_firewall_with_rules_for_bridge_is_unchanged(lab: Lab) -> None:
-    before = fence(lab, _DOCKER % 'iifname "br0" drop;')
-    inside(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
+    before = load_firewall(lab, _DOCKER % 'iifname "br0" drop;')
+    run_in_netns(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
     assert lab.rules() == before
 
 
@@ -198,7 +198,7 @@ def test_owned_firewall_table_error_suggests_command(lab: Lab) -> None:
         owner.stdin.flush()
         within(2, lambda: "policy drop" in lab.rules())
         with pytest.raises(DriverError, match="network manually: firewall-cmd --permanent --zone=trusted .*=br0 &&"):
-            inside(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
+            run_in_netns(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
         owner.stdin.close()
 
 
@@ -222,12 +222,12 @@ def test_delete_leaves_nothing_behind(lab: Lab) -> None:
     pid = lab.dnsmasq()
     (tunnel,) = json.loads(run("ip", "-j", "-n", lab.host, "link", "show", "br0-one"))
     assert (tunnel["master"], tunnel["mtu"]) == ("br0", 1400)
-    inside(lab.host, network.delete)
+    run_in_netns(lab.host, network.delete)
     assert not is_alive(pid)
     assert lab.rules() == ""
     assert "br0" not in run("ip", "-n", lab.host, "link")
     assert not network.directory.exists()
-    inside(lab.host, network.delete)
+    run_in_netns(lab.host, network.delete)
 
 
 def test_tunnel_is_recreated_only_when_its_config_changes(lab: Lab) -> None:
@@ -245,9 +245,9 @@ def test_tunnel_is_recreated_only_when_its_config_changes(lab: Lab) -> None:
     assert (index("br0-one"), index("br0-b-one")) == (own, neighbours)
     lab.start(Network(lab.state, "br0", config | {"tunnel.one.remote": "10.99.1.3"}))
     assert index("br0-one") != own and index("br0-b-one") == neighbours
-    inside(lab.host, Network(lab.state, "br0", config).delete)
+    run_in_netns(lab.host, Network(lab.state, "br0", config).delete)
     assert index("br0-b-one") == neighbours
-    inside(lab.host, neighbour.delete)
+    run_in_netns(lab.host, neighbour.delete)
 
 
 def test_external_interface_is_attached_and_released(lab: Lab) -> None:
@@ -301,7 +301,7 @@ def test_nat_and_routing_follow_config(lab: Lab, outside: str) -> None:
 def test_bridge_mtu_and_hwaddr_survive_adding_a_port(lab: Lab) -> None:
     lab.start(lab.network(bridge__mtu="1280", bridge__hwaddr="00:16:3e:ff:ff:fe", ipv4__address="10.99.1.1/24"))
     lab.attach()
-    link = inside(lab.host, interfaces.show, "br0")
+    link = run_in_netns(lab.host, interfaces.get_interface, "br0")
     assert (link.mtu, link.hwaddr, link.type, link.kind) == (1280, "00:16:3e:ff:ff:fe", "bridge", "broadcast")
     assert [address.address for address in link.addresses if address.scope == "global"] == ["10.99.1.1"]
 
@@ -316,15 +316,15 @@ def test_automatic_subnet_avoids_existing_routes(lab: Lab) -> None:
     lab.start(lab.network(ipv4__address="10.99.1.1/24", ipv4__routes="10.0.0.0/9"))
 
     def choose() -> object:
-        return addresses.choose(4, interfaces.routed_subnets())
+        return addresses.choose_subnet(4, interfaces.routed_subnets())
 
     for _ in range(5):
-        chosen = ipaddress.ip_interface(inside(lab.host, choose))
+        chosen = ipaddress.ip_interface(run_in_netns(lab.host, choose))
         assert chosen.ip == chosen.network[1]
         assert not chosen.network.overlaps(ipaddress.ip_network("10.0.0.0/9"))
     run("ip", "-n", lab.host, "route", "add", "10.128.0.0/9", "dev", "br0")
     with pytest.raises(DriverError, match="Failed to automatically find an unused IPv4 subnet"):
-        inside(lab.host, choose)
+        run_in_netns(lab.host, choose)
 
 
 def test_missing_openvswitch_error_suggests_remedy(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -343,19 +343,19 @@ def test_missing_openvswitch_error_suggests_remedy(lab: Lab, monkeypatch: pytest
 
 def test_error_names_missing_interface(lab: Lab) -> None:
     with pytest.raises(DriverError, match="Interface 'br0' not found"):
-        inside(lab.host, interfaces.show, "br0")
+        run_in_netns(lab.host, interfaces.get_interface, "br0")
 
 
 async def test_interfaces_can_be_read_concurrently() -> None:
     async with trio.open_nursery() as nursery:
         for _ in range(16):
             nursery.start_soon(trio.to_thread.run_sync, interfaces.routed_subnets)
-            nursery.start_soon(trio.to_thread.run_sync, interfaces.show, "lo")
+            nursery.start_soon(trio.to_thread.run_sync, interfaces.get_interface, "lo")
 
 
 def test_interface_list_is_cached_until_a_change(lab: Lab) -> None:
     async def look() -> list[bool]:
-        listing = interfaces.Listing()
+        listing = interfaces.InterfaceCache()
         first = await listing.read()
         same = await listing.read() is first
         run("ip", "link", "add", "added", "type", "bridge")
@@ -363,4 +363,4 @@ def test_interface_list_is_cached_until_a_change(lab: Lab) -> None:
         run("ip", "link", "del", "added")
         return [same, "added" in added, "added" in [one.name for one in await listing.read()]]
 
-    assert inside(lab.host, look) == [True, True, False]
+    assert run_in_netns(lab.host, look) == [True, True, False]

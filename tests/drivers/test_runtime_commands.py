@@ -7,12 +7,13 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import host_range
-from lxdnode.drivers.runtime import spawning, state
-from lxdnode.drivers.runtime.attach import attach
-from lxdnode.drivers.runtime.process import Process
-from lxdnode.drivers.runtime.terminal import open_terminal, resize
-from lxdnode.node.containers.running.starting import raise_file_limit
+from lxdnode.drivers.linux.idmap import host_range
+from lxdnode.drivers.lxc import usage as lxc_usage
+from lxdnode.drivers.lxc.attach import attach
+from lxdnode.drivers.lxc.forkserver import client as forkserver_client
+from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.lxc.terminal import open_terminal, resize
+from lxdnode.node.instances.running.lxc_config import raise_file_limit
 
 from .conftest import RuntimeHost, within
 
@@ -77,8 +78,10 @@ async def test_command_runs_with_descriptors_above_1024(runtime: RuntimeHost, mo
     """The fork server holds a descriptor per command, and container root decides when its commands exit."""
     await runtime.start(runtime.configure())
     raise_file_limit()
-    monkeypatch.setattr(spawning, "_START", f"import os; [os.dup(2) for _ in range(1024)]; {spawning._START}")
-    async with spawning.open_spawner() as runtime.containers.spawner:
+    monkeypatch.setattr(
+        forkserver_client, "_START", f"import os; [os.dup(2) for _ in range(1024)]; {forkserver_client._START}"
+    )
+    async with forkserver_client.open_fork_server() as runtime.containers.spawner:
         assert await runtime.run("c1", "true") == (0, "")
 
 
@@ -145,7 +148,7 @@ async def test_command_gets_controlling_terminal(runtime: RuntimeHost) -> None:
 async def test_container_reports_resource_usage(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     await runtime.run("c1", "sh", "-c", "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done")
-    usage = await trio.to_thread.run_sync(state.read, running, runtime.containers.layout)
+    usage = await trio.to_thread.run_sync(lxc_usage.read, running, runtime.containers.layout)
     assert usage.cpu > 1_000_000
     assert usage.memory > 0 and usage.memory_peak >= usage.memory
     assert 1 <= usage.processes < 10
@@ -155,6 +158,6 @@ async def test_container_reports_resource_usage(runtime: RuntimeHost) -> None:
 
 
 def _loopback_address(running, runtime) -> tuple[str, str, str, str] | None:  # type: ignore[no-untyped-def]
-    usage = state.read(running, runtime.containers.layout)
+    usage = lxc_usage.read(running, runtime.containers.layout)
     addresses = [address for one in usage.interfaces for address in one.addresses if address.family == "inet"]
     return (addresses[0].family, addresses[0].address, addresses[0].netmask, addresses[0].scope) if addresses else None

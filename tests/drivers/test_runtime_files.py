@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.host.idmap import IdMap, host_range
-from lxdnode.drivers.runtime.files import Attributes, Root, Status
+from lxdnode.drivers.linux.idmap import IdMap, host_range
+from lxdnode.drivers.lxc.files import Attributes, Root, Status
 from tests.harness.overlays import overlay
 
 from .conftest import RuntimeHost
@@ -40,7 +40,7 @@ async def opened(request: pytest.FixtureRequest, runtime: RuntimeHost, tmp_path:
         return lambda: Root(Path(f"/proc/{running.init.pid}/root"), configuration.idmap)
     if request.param == "stopped":
         return lambda: Root(configuration.rootfs, ())
-    return lambda: Root(_shifted(configuration.rootfs, host.base), host.whole())
+    return lambda: Root(_shifted(configuration.rootfs, host.base), host.full_map())
 
 
 def _shifted(rootfs: Path, base: int) -> Path:
@@ -81,18 +81,18 @@ async def test_file_can_be_created_in_directory_of_other_user(opened: Open) -> N
 
 async def test_symlinks_resolve_inside_container(opened: Open) -> None:
     with opened() as root:
-        root.make_link("/root/abs", "/etc/passwd", Attributes())
-        root.make_link("/root/up", "../../../../../../../../etc/passwd", Attributes())
-        root.make_link("/root/host", "/proc/1/root/etc/shadow", Attributes())
+        root.make_symlink("/root/abs", "/etc/passwd", Attributes())
+        root.make_symlink("/root/up", "../../../../../../../../etc/passwd", Attributes())
+        root.make_symlink("/root/host", "/proc/1/root/etc/shadow", Attributes())
         assert root.status("/root/abs").type == "symlink"
         assert root.read_link("/root/up") == "../../../../../../../../etc/passwd"
-        root.make_link("/root/folder", "/etc", Attributes())
+        root.make_symlink("/root/folder", "/etc", Attributes())
         assert read(root, "/root/folder/passwd") == read(root, "/etc/passwd")
         assert read(root, "../../../etc/passwd") == read(root, "/etc/passwd")
         write(root, "/root/abs", b"changed\n")
         assert read(root, "/etc/passwd") == b"changed\n"
         for link, target in (("/root/near", "made"), ("/root/far", "/etc/made")):
-            root.make_link(link, target, Attributes())
+            root.make_symlink(link, target, Attributes())
             write(root, link, b"through a link")
             assert read(root, str(Path("/root") / target)) == b"through a link"
         with pytest.raises(OSError):  # ELOOP in a running container, ENOENT without /proc.
@@ -107,7 +107,7 @@ async def test_delete_files_directories_and_symlinks(opened: Open) -> None:
             root.delete("/root/folder")
         root.delete("/root/folder/file")
         root.delete("/root/folder")
-        root.make_link("/root/dangling", "/nowhere", Attributes())
+        root.make_symlink("/root/dangling", "/nowhere", Attributes())
         root.delete("/root/dangling")
         for path in ("/root/folder", "/root/dangling", "/root/never"):
             with pytest.raises(FileNotFoundError):

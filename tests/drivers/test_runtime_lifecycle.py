@@ -15,11 +15,11 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.cgroup import Groups, Layout, Setting
-from lxdnode.drivers.runtime import reach
-from lxdnode.drivers.runtime.process import Process, start_time
+from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting
+from lxdnode.drivers.lxc import blocking_io
+from lxdnode.drivers.lxc.process import Process, start_time
 
-from .conftest import RuntimeHost, left_groups, within
+from .conftest import RuntimeHost, remaining_cgroups, within
 
 
 def status_of(pid: int) -> dict[str, str]:
@@ -52,8 +52,8 @@ async def test_container_start_exec_and_kill(runtime: RuntimeHost, privileged: b
     assert (status_of(running.init.pid)["Uid"].split()[0] == "0") == privileged
     assert owner_of(configuration.rootfs / "bin/busybox") == 0  # Nothing is shifted on disk.
     await running.kill()
-    assert await running.ended() == "stop"
-    assert left_groups(configuration) == []
+    assert await running.wait_stopped() == "stop"
+    assert remaining_cgroups(configuration) == []
     assert "lxc" not in sys.modules
 
 
@@ -129,7 +129,7 @@ async def test_clean_shutdown_stops_container(runtime: RuntimeHost) -> None:
     await within(10, lambda: bool(int(status_of(running.init.pid)["SigCgt"], 16) & 1 << (signal.SIGPWR - 1)))
     with trio.fail_after(10):
         await running.shut_down()
-        assert await running.ended() == "stop"
+        assert await running.wait_stopped() == "stop"
 
 
 async def test_reboot_is_detected_and_uses_new_configuration(
@@ -139,7 +139,7 @@ async def test_reboot_is_detected_and_uses_new_configuration(
     running = await runtime.start(configuration)
     await runtime.run("c1", "reboot", "-f")
     with trio.fail_after(10):
-        assert await running.ended() == "reboot"
+        assert await running.wait_stopped() == "reboot"
     running = await runtime.start(replace(configuration, environment={"GREETING": "hello"}))
     assert "GREETING=hello" in environment_of(running.init.pid)
 
@@ -160,16 +160,16 @@ async def test_container_that_keeps_forking_can_be_frozen(runtime: RuntimeHost) 
     running = await runtime.start(runtime.configure())
     assert await runtime.run("c1", "sh", "-c", "(yes | xargs -n 1 /bin/busybox true) >/dev/null 2>&1 &") == (0, "")
     for _ in range(200):
-        async with running.still():
+        async with running.while_frozen():
             assert running.frozen
 
 
 async def test_container_is_thawed_if_freeze_times_out(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise most processes would stay frozen while the container is reported as running."""
     running = await runtime.start(runtime.configure())
-    monkeypatch.setattr("lxdnode.drivers.runtime.containers._FREEZE_LIMIT", 0.1)
+    monkeypatch.setattr("lxdnode.drivers.lxc.containers._FREEZE_TIMEOUT", 0.1)
     with monkeypatch.context() as stuck:
-        stuck.setattr(Groups, "frozen", False)
+        stuck.setattr(ContainerCgroups, "frozen", False)
         with pytest.raises(DriverError, match="Failed to freeze"):
             await running.freeze(True)
     assert not running.frozen
@@ -179,12 +179,12 @@ async def test_scan_finds_running_container(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     assert list(runtime.containers.scan()) == [("c1", running.init.pid)]
-    found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
+    found = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
     assert found is not None and found.monitor.pid == running.monitor.pid
     assert found.groups.name == running.groups.name
     await running.kill()
     assert list(runtime.containers.scan()) == []
-    assert await runtime.containers.hold("c1", running.init.pid, configuration.stopped) is None
+    assert await runtime.containers.open_running("c1", running.init.pid, configuration.stopped) is None
 
 
 _FREEZE_ONE = """\
@@ -205,7 +205,7 @@ async def test_init_stuck_in_exit_is_not_given_host_cgroups(runtime: RuntimeHost
     assert await runtime.run("c1", "sh", "-c", _FREEZE_ONE) == (0, "")
     await runtime.run("c1", "poweroff", "-n", "-f")
     await within(10, lambda: not Path(f"/proc/{running.init.pid}/ns/mnt").exists())
-    found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
+    found = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
     assert found is not None
     assert found.groups.freezer == running.groups.freezer  # Do not test by killing: that could kill this machine.
 
@@ -241,14 +241,14 @@ async def test_reattach_tolerates_slow_cgroups(runtime: RuntimeHost, monkeypatch
         return open_now(path, flags)
 
     with monkeypatch.context() as slow:
-        slow.setattr(reach, "_PATIENCE", 0.5)
+        slow.setattr(blocking_io, "_TIMEOUT", 0.5)
         slow.setattr(os, "open", open_late)
-        found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
+        found = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
         assert found is not None and not found.frozen
         with pytest.raises(DriverError, match="not accessible yet"):
             found.groups.freeze(False)
     answer.set()
-    await found.wait_for_groups()
+    await found.wait_for_cgroups()
     assert found.frozen
     await found.freeze(False)
     assert await runtime.run("c1", "true") == (0, "")
@@ -260,22 +260,22 @@ async def test_reattach_handles_container_that_exits_meanwhile(
     """Regression: this crashed a starting daemon."""
     configuration = runtime.configure()
     running = await runtime.start(configuration)
-    find = Groups.__init__
+    find = ContainerCgroups.__init__
 
-    def end_before(groups: Groups, layout: Layout, pid: int, prefix: str) -> None:
+    def end_before(groups: ContainerCgroups, layout: Layout, pid: int, prefix: str) -> None:
         trio.from_thread.run(running.kill)
         find(groups, layout, pid, prefix)
 
-    monkeypatch.setattr(Groups, "__init__", end_before)
-    assert await runtime.containers.hold("c1", running.init.pid, configuration.stopped) is None
+    monkeypatch.setattr(ContainerCgroups, "__init__", end_before)
+    assert await runtime.containers.open_running("c1", running.init.pid, configuration.stopped) is None
 
 
 async def test_containers_are_reattached_concurrently(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each container could delay daemon startup by another 30 seconds."""
     pids = {name: (await runtime.start(runtime.configure(name))).init.pid for name in ("c1", "c2")}
     both = Barrier(2, timeout=10)
-    monkeypatch.setattr(Groups, "remember", lambda groups: both.wait())
-    found = await runtime.containers.hold_all(lambda name: runtime.directory / f"{name}.stopped")
+    monkeypatch.setattr(ContainerCgroups, "pin_files", lambda groups: both.wait())
+    found = await runtime.containers.reattach_all(lambda name: runtime.directory / f"{name}.stopped")
     assert {name: running.init.pid for name, running in found.items()} == pids
 
 
@@ -309,7 +309,7 @@ async def test_container_is_killed_when_monitor_dies(runtime: RuntimeHost) -> No
     running = await runtime.start(configuration)
     running.monitor.signal(signal.SIGKILL)
     with trio.fail_after(10):
-        assert await running.ended() == "stop"
+        assert await running.wait_stopped() == "stop"
     assert not running.alive
     assert (await runtime.start(configuration)).alive  # The start removes the leftover cgroups.
 

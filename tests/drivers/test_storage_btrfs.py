@@ -15,7 +15,7 @@ from tests.harness.namespaces import run
 async def test_device_formatted_by_crashed_daemon_is_reused(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     with loop_device(tmp_path) as device:
-        await disk.make_on_device(Path(device), "lxd-node:p1")
+        await disk.create_on_device(Path(device), "lxd-node:p1")
         made = find("btrfs")(tmp_path / "state", "p1", {"source": device})
         pool = find("btrfs")(tmp_path / "state", "p1", await made.create())
         await pool.create_volume(Volume(Kind.CUSTOM, "v"))

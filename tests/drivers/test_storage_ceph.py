@@ -19,17 +19,17 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.ceph import images as module
 from lxdnode.drivers.storage.ceph import streams
-from lxdnode.drivers.storage.ceph.access import Access
-from lxdnode.drivers.storage.ceph.devices import Devices
-from lxdnode.drivers.storage.ceph.images import Images
-from lxdnode.drivers.storage.ceph.place import PRISTINE, Place
+from lxdnode.drivers.storage.ceph.cli import CephCli
+from lxdnode.drivers.storage.ceph.devices import RbdDevices
+from lxdnode.drivers.storage.ceph.images import RbdImages
+from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
 from lxdnode.drivers.storage.registry import find
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import within
-from tests.harness.kernels import require_ceph, require_ceph_tools
+from tests.harness.requirements import require_ceph, require_ceph_tools
 
 pytestmark = pytest.mark.lab
-ACCESS = Access("ceph", "admin", "p1")
+ACCESS = CephCli("ceph", "admin", "p1")
 MIB = 1 << 20
 C1 = Volume(Kind.CONTAINER, "c1")
 
@@ -49,29 +49,29 @@ def ceph(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ceph]:
 
 
 @pytest.fixture
-async def images(ceph: Ceph) -> Images:
+async def images(ceph: Ceph) -> RbdImages:
     """The images of an OSD pool that is recreated for each test."""
-    if await Images(ACCESS).has_pool():
+    if await RbdImages(ACCESS).has_pool():
         ceph.run("ceph", "osd", "pool", "delete", "p1", "p1", "--yes-i-really-really-mean-it")
-    assert (await Place(ACCESS).take("8", "me", reuses=False))[PRISTINE] == "true"
-    return Images(ACCESS)
+    assert (await OsdPool(ACCESS).claim("8", "me", force_reuse=False))[PRISTINE] == "true"
+    return RbdImages(ACCESS)
 
 
-async def test_deleted_image_is_removed_with_its_last_clone(images: Images) -> None:
-    await images.make("a", MIB)
-    await images.set("a", "note", "kept")
+async def test_deleted_image_is_removed_with_its_last_clone(images: RbdImages) -> None:
+    await images.create("a", MIB)
+    await images.set_metadata("a", "note", "kept")
     await images.clone("a", "b")
     await images.delete("a")
     left = set(await images.names()) - {"lxd_p1"}
     assert "a" not in left and len(left) == 2
-    assert await images.settings("b") == {"note": "kept"}
+    assert await images.metadata("b") == {"note": "kept"}
     await images.delete("b")
     await images.delete("b")
     assert await images.names() == ["lxd_p1"]
 
 
-async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: Images) -> None:
-    await images.make("a", MIB)
+async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: RbdImages) -> None:
+    await images.create("a", MIB)
     ceph.run("rbd", "snap", "create", "--no-progress", "p1/a@left")
     ceph.run("rbd", "clone", "p1/a@left", "--rbd-default-clone-format=2", "p1/b")
     await images.delete("a")
@@ -80,60 +80,60 @@ async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: Im
     assert await images.names() == ["lxd_p1"]
 
 
-def break_off(ceph: Ceph, name: str) -> None:
+def remove_header(ceph: Ceph, name: str) -> None:
     """Leave an image listed but impossible to open, as a killed `rbd create`, `clone` or `rm` can."""
     image = json.loads(ceph.run("rbd", "info", f"p1/{name}", "--format", "json"))["id"]
     ceph.run("rados", "-p", "p1", "rm", f"rbd_header.{image}")
 
 
-async def test_partial_image_is_deletable(ceph: Ceph, images: Images) -> None:
-    await images.make("a", MIB)
-    break_off(ceph, "a")
+async def test_partial_image_is_deletable(ceph: Ceph, images: RbdImages) -> None:
+    await images.create("a", MIB)
+    remove_header(ceph, "a")
     await images.delete("a")
     assert await images.names() == ["lxd_p1"]
 
 
-async def test_name_left_by_interrupted_rename_is_reusable(ceph: Ceph, images: Images) -> None:
-    await images.make("a", MIB)
+async def test_name_left_by_interrupted_rename_is_reusable(ceph: Ceph, images: RbdImages) -> None:
+    await images.create("a", MIB)
     for name in "bcde":
         ceph.run("rados", "-p", "p1", "cp", "rbd_id.a", f"rbd_id.{name}")
     await images.delete("b")
     assert await images.size("a") == MIB
-    await images.make("c", 2 * MIB)
+    await images.create("c", 2 * MIB)
     await images.clone("c", "d")
     await images.rename("a", "e")
     assert [await images.size(name) for name in "cde"] == [2 * MIB, 2 * MIB, MIB]
 
 
-async def test_image_is_deletable_after_its_watcher_is_killed(images: Images) -> None:
-    await images.make("a", MIB)
+async def test_image_is_deletable_after_its_watcher_is_killed(images: RbdImages) -> None:
+    await images.create("a", MIB)
     with watching("a"):
         pass
     await images.delete("a")
     assert await images.names() == ["lxd_p1"]
 
 
-async def test_member_cleans_up_its_own_crash_leftovers(ceph: Ceph, images: Images) -> None:
+async def test_member_cleans_up_its_own_crash_leftovers(ceph: Ceph, images: RbdImages) -> None:
     for name in ("0", "a", "b", "zombie_alone", "zz"):
-        await images.make(name, MIB)
+        await images.create(name, MIB)
     await images.clone("b", "c")
     await images.delete("b")
-    break_off(ceph, "0")
-    break_off(ceph, "zz")
+    remove_header(ceph, "0")
+    remove_header(ceph, "zz")
     for member in ("me", "another"):
         ceph.run("rbd", "snap", "create", "--no-progress", f"p1/a@{member}.1")
     kept = set(await images.names()) - {"zombie_alone"}
-    await Images(ACCESS, "me").tidy()
+    await RbdImages(ACCESS, "me").delete_stale()
     assert set(await images.names()) == kept
     assert [one["name"] for one in await ACCESS.rbd_json("snap", "ls", "p1/a")] == ["another.1"]
 
 
-async def test_clone_chain_is_flattened_before_kernel_limit(images: Images, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_DEEPEST", 1)
-    await images.make("0", MIB)
+async def test_clone_chain_is_flattened_before_kernel_limit(images: RbdImages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_MAX_CLONE_DEPTH", 1)
+    await images.create("0", MIB)
     for number in range(2):
         await images.clone(str(number), str(number + 1))
-        await images.part(str(number + 1), always=False)
+        await images.flatten_if_needed(str(number + 1), always=False)
     await images.delete("1")
     assert "1" not in await images.names() and len(await images.names()) == 3
 
@@ -154,9 +154,9 @@ async def played(blocks: list[bytes]) -> AsyncIterator[bytes]:
         yield block
 
 
-async def test_stream_copies_images_exactly_and_shared_data_once(images: Images) -> None:
+async def test_stream_copies_images_exactly_and_shared_data_once(images: RbdImages) -> None:
     """The images are clones of a clone that was written to, partly deallocated, grown and shrunk."""
-    await images.make("base", MIB)
+    await images.create("base", MIB)
     change("base", 32 * MIB, (0, os.urandom(20 * MIB)), (25 * MIB - 7, b"across two blocks"))
     await images.clone("base", "a")
     await images.clone("a", "a0")
@@ -199,9 +199,9 @@ async def test_container_is_copied_to_other_pool_with_snapshot(ceph: Ceph, tmp_p
     await two.delete()
 
 
-async def test_lock_takeover_blocklists_dead_host(ceph: Ceph, images: Images, tmp_path: Path) -> None:
-    await images.make("a", MIB)
-    devices = Devices(ACCESS, tmp_path)
+async def test_lock_takeover_blocklists_dead_host(ceph: Ceph, images: RbdImages, tmp_path: Path) -> None:
+    await images.create("a", MIB)
+    devices = RbdDevices(ACCESS, tmp_path)
     await devices._lock("a", "10.0.0.1:0/1")
     await devices._lock("a", "10.0.0.1:0/1")
     assert await devices._lock("a", "10.0.0.2:0/2")
@@ -210,9 +210,9 @@ async def test_lock_takeover_blocklists_dead_host(ceph: Ceph, images: Images, tm
     assert "10.0.0.1:0/1 " in ceph.run("ceph", "osd", "blocklist", "ls")
 
 
-async def test_lock_of_image_in_use_is_not_taken_over(images: Images, tmp_path: Path) -> None:
-    await images.make("a", MIB)
-    devices = Devices(ACCESS, tmp_path)
+async def test_lock_of_image_in_use_is_not_taken_over(images: RbdImages, tmp_path: Path) -> None:
+    await images.create("a", MIB)
+    devices = RbdDevices(ACCESS, tmp_path)
     with watching("a") as client:
         await devices._lock("a", client)
         with pytest.raises(
@@ -241,10 +241,10 @@ async def test_volume_is_mounted_by_one_member_at_a_time(ceph: Ceph, tmp_path: P
     await two.mount()
     (await one.create_volume(C1) / "note").write_text("kept")
     with pytest.raises(DriverError, match="p2/container_c1 is in use on the host"):
-        await two.make_ready(C1)
+        await two.activate(C1)
     assert not two.path(C1).exists()
     await one.release(C1)
-    await two.make_ready(C1)
+    await two.activate(C1)
     assert (two.path(C1) / "note").read_text() == "kept"
     await two.delete_volume(C1)
     await two.unmount()
@@ -260,31 +260,31 @@ async def test_volume_shows_current_data_after_takeover(ceph: Ceph, tmp_path: Pa
     await one.create_volume(C1)
     [lock] = json.loads(ceph.run("rbd", "lock", "ls", "p3/container_c1", "--format", "json"))
     ceph.run("ceph", "osd", "blocklist", "add", lock["id"])
-    await two.make_ready(C1)
+    await two.activate(C1)
     (two.path(C1) / "note").write_text("changed")
     await two.release(C1)
-    assert await one.has_lost(C1)
-    await one.make_ready(C1)
+    assert await one.is_taken_over(C1)
+    await one.activate(C1)
     assert (one.path(C1) / "note").read_text() == "changed"
     await one.delete_volume(C1)
     await two.unmount()
     await one.delete()
 
 
-async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: Images) -> None:
-    await images.make("container_theirs", MIB)
-    await Place(ACCESS).release({PRISTINE: "true"})
+async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) -> None:
+    await images.create("container_theirs", MIB)
+    await OsdPool(ACCESS).release({PRISTINE: "true"})
     assert "container_theirs" in await images.names()
     with pytest.raises(DriverError, match="seems to be in use by another LXD instance"):
-        await Place(ACCESS).take("8", "another", reuses=False)
-    found = await Place(ACCESS).take("8", "another", reuses=True)
+        await OsdPool(ACCESS).claim("8", "another", force_reuse=False)
+    found = await OsdPool(ACCESS).claim("8", "another", force_reuse=True)
     assert found[PRISTINE] == "false"
     await images.delete("container_theirs")
-    await Place(ACCESS).release(found | {"ceph.osd.force_reuse": "true"})
+    await OsdPool(ACCESS).release(found | {"ceph.osd.force_reuse": "true"})
     assert await images.names() == ["lxd_p1"]
     # The owner may have been interrupted before its storage pool was created, and can claim the OSD pool again.
-    assert (await Place(ACCESS).take("8", "me", reuses=False))[PRISTINE] == "true"
-    await Place(ACCESS).release({PRISTINE: "true"})
+    assert (await OsdPool(ACCESS).claim("8", "me", force_reuse=False))[PRISTINE] == "true"
+    await OsdPool(ACCESS).release({PRISTINE: "true"})
     assert not await images.has_pool()
 
 
@@ -292,6 +292,6 @@ async def test_error_names_unreachable_cluster(ceph: Ceph, tmp_path: Path, monke
     (tmp_path / "away.conf").write_text(ceph.settings.replace("mon host = 127.0.0.1", "mon host = 127.0.0.2"))
     monkeypatch.setenv("CEPH_CONF", str(tmp_path / "away.conf"))
     with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" answers'):
-        await Images(ACCESS).names()
+        await RbdImages(ACCESS).names()
     with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" answers'):
         await ACCESS.ceph("osd", "pool", "ls")

@@ -18,9 +18,9 @@ from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.registry import find
 from scripts import busybox
-from tests.harness import ceph, matrix
+from tests.harness import ceph, storage_report
 from tests.harness.block import loop_device, mounted_btrfs
-from tests.harness.kernels import require_ceph, require_thin_pools, require_zfs
+from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
 
 C1 = Volume(Kind.CONTAINER, "c1")
 C2 = Volume(Kind.CONTAINER, "c2")
@@ -60,11 +60,11 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     with _source(driver, where, tmp_path) as config:
         made = find(driver)(tmp_path / "state", "p1", config)
         made = find(driver)(tmp_path / "state", "p1", await made.create())
-        matrix.note(request.param, made)
+        storage_report.record_capabilities(request.param, made)
         yield made
         # A Ceph pool is not deleted while it has volumes, which may belong to others.
         if isinstance(made, Ceph) and made.is_mounted:
-            for volume in await made._all():
+            for volume in await made._list_volumes():
                 await made.delete_volume(volume)
         await made.delete()
 
@@ -100,7 +100,7 @@ def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]
             yield {"source": device}
 
 
-async def a_small_system(root: Path) -> None:
+async def create_sample_tree(root: Path) -> None:
     """Create what copies tend to lose: owners, modes, links, holes, extended attributes and a FIFO."""
     (root / "rootfs/bin").mkdir(parents=True)
     program = root / "rootfs/bin/program"
@@ -116,7 +116,7 @@ async def a_small_system(root: Path) -> None:
     os.utime(root / "rootfs/bin", (1, 1))
 
 
-def assert_same_system(root: Path) -> None:
+def assert_sample_tree(root: Path) -> None:
     program = (root / "rootfs/bin/program").stat()
     assert (program.st_uid, program.st_gid, program.st_mode & 0o7777) == (1000000, 1000001, 0o4755)
     assert program.st_ino == (root / "rootfs/bin/again").stat().st_ino
@@ -170,8 +170,8 @@ async def test_existing_volume_is_never_overwritten(pool: Driver) -> None:
 
 
 async def test_container_volume_is_created_from_image(pool: Driver) -> None:
-    path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
-    assert_same_system(path)
+    path = await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
+    assert_sample_tree(path)
     assert pool.path(C1).parent.stat().st_mode & 0o777 == 0o711
 
 
@@ -179,14 +179,14 @@ async def test_containers_are_cloned_from_image_volume(pool: Driver) -> None:
     if not pool.capabilities.optimized_images:
         pytest.skip(f"{pool.name} unpacks an image each time")
     image = Volume(Kind.IMAGE, "f" * 64)
-    path = await pool.create_volume(image, image=ImageContent(image.name, a_small_system))
+    path = await pool.create_volume(image, image=ImageContent(image.name, create_sample_tree))
     for volume in (C1, C2):
         (await pool.copy_volume(image, volume) / "rootfs/bin/program").write_text("changed\n")
     async with pool.mounted(image):
-        assert_same_system(path)
+        assert_sample_tree(path)
         assert (path / "rootfs/bin/program").read_text() == "run\n"
     await pool.delete_volume(image)
-    assert_same_system(pool.path(C1))
+    assert_sample_tree(pool.path(C1))
 
 
 async def test_failed_unpack_leaves_no_volume(pool: Driver) -> None:
@@ -211,18 +211,18 @@ async def test_cancelled_creation_leaves_no_volume(pool: Driver) -> None:
 
 
 async def test_copy_is_identical_and_independent(pool: Driver) -> None:
-    source = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    source = await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     target = await pool.copy_volume(C1, C2)
-    assert_same_system(target)
+    assert_sample_tree(target)
     (target / "rootfs/bin/program").write_text("changed\n")
     assert (source / "rootfs/bin/program").read_text() == "run\n"
 
 
 async def test_deleting_last_snapshot_removes_parent_directory(pool: Driver) -> None:
-    await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     path = await pool.copy_volume(C1, SNAPSHOT)
     async with pool.mounted(SNAPSHOT):
-        assert_same_system(path)
+        assert_sample_tree(path)
     assert path.parent.parent.stat().st_mode & 0o777 == 0o700
     await pool.delete_volume(SNAPSHOT)
     assert not path.parent.exists()
@@ -243,18 +243,18 @@ async def test_snapshot_with_long_name_is_created_or_rejected_cleanly(pool: Driv
         await pool.delete_volume(snapshot)
     await pool.unmount()
     await pool.mount()
-    await pool.make_ready(C1)
-    assert await pool.found() == [C1]
+    await pool.activate(C1)
+    assert await pool.list_local_volumes() == [C1]
 
 
 async def test_snapshot_can_be_restored_repeatedly(pool: Driver) -> None:
-    path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    path = await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     await pool.copy_volume(C1, SNAPSHOT)
     (path / "rootfs/bin/program").write_text("RUN\n")
     (path / "rootfs/new").write_text("since")
     for _ in range(2):
         await pool.restore_volume(SNAPSHOT, C1)
-        assert_same_system(path)
+        assert_sample_tree(path)
         assert (path / "rootfs/bin/program").read_text() == "run\n"
         assert not (path / "rootfs/new").exists()
 
@@ -280,15 +280,15 @@ async def test_snapshot_is_renamed_with_its_container(pool: Driver) -> None:
 
 
 async def test_volume_is_copied_across_pools(pool: Driver, tmp_path: Path) -> None:
-    await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     other = find("dir")(tmp_path / "state", "p2", {})
     await other.create()
-    assert_same_system(await other.copy_volume(C1, C2, origin=pool))
+    assert_sample_tree(await other.copy_volume(C1, C2, origin=pool))
     await other.delete()
 
 
 async def test_pool_resources_are_reported(pool: Driver) -> None:
-    await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     resources = await pool.resources()
     assert 0 < resources.used < resources.total
     assert 0 <= resources.inodes_used <= resources.inodes_total
@@ -297,11 +297,11 @@ async def test_pool_resources_are_reported(pool: Driver) -> None:
 async def test_loop_backed_pool_can_grow(pool: Driver, tmp_path: Path) -> None:
     if "size" not in pool.config:
         pytest.skip("it lies in no file of its own")
-    path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    path = await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     before = await pool.resources()
     await type(pool)(tmp_path / "state", "p1", pool.config | {"size": str(3 * before.total)}).grow()
     assert (await pool.resources()).total > 2 * before.total
-    assert_same_system(path)
+    assert_sample_tree(path)
 
 
 async def test_quota_is_accepted_only_if_supported(pool: Driver) -> None:

@@ -16,11 +16,11 @@ from structlog.testing import capture_logs
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node.storage.fullness import Fullness
+from lxdnode.node.storage.usage_monitor import UsageMonitor
 from tests.drivers.test_storage_conformance import C1, C2, CUSTOM, SNAPSHOT
 from tests.harness.block import loop_device
-from tests.harness.kernels import require_thin_pools
 from tests.harness.namespaces import run
+from tests.harness.requirements import require_thin_pools
 
 MIB = 1 << 20
 FULL = '^Storage pool "small" has used 100% of its '
@@ -58,8 +58,8 @@ async def copy_too_much(pool: Driver, directory: Path) -> None:
         await other.delete()
 
 
-async def assert_goes_on(pool: Driver) -> None:
-    await pool.make_ready(C1)
+async def assert_recovers(pool: Driver) -> None:
+    await pool.activate(C1)
     write(pool.path(C1) / "more", b"written")
     await pool.unmount()  # Make the following reads come from disk.
     await pool.mount()
@@ -70,11 +70,11 @@ async def assert_goes_on(pool: Driver) -> None:
 
 async def test_each_threshold_crossing_is_logged_once(tmp_path: Path) -> None:
     async with small(tmp_path, "btrfs") as pool:
-        fullness, told = Fullness(lambda: [pool]), []
+        fullness, told = UsageMonitor(lambda: [pool]), []
         for share in (0.87, 0.91, 0.95, 0.87, 0.91, 0.5, 0.91):
             await fill_to(pool, share)
             with capture_logs() as records:
-                await fullness.look()
+                await fullness.check()
             told.append((len(records), len(fullness.warnings())))
         assert told == [(0, 0), (1, 1), (0, 1), (0, 1), (0, 1), (1, 0), (1, 1)]
 
@@ -98,7 +98,7 @@ async def test_full_btrfs_pool_loses_no_data(tmp_path: Path) -> None:
         with pytest.raises(DriverError, match="No space left on device: free up disk space"):
             await copy_too_much(pool, tmp_path)
         await pool.delete_volume(CUSTOM)
-        await assert_goes_on(pool)
+        await assert_recovers(pool)
 
 
 async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
@@ -106,10 +106,10 @@ async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
     run("mount", "-t", "tmpfs", "-o", "size=32M", "tmpfs", str(state))
     try:
         async with small(state, "btrfs") as pool:
-            fullness = Fullness(lambda: [pool])
+            fullness = UsageMonitor(lambda: [pool])
 
             async def told() -> str:
-                await fullness.look()
+                await fullness.check()
                 return " ".join(fullness.warnings())
 
             with pytest.raises(OSError, match="No space left"):
@@ -126,7 +126,7 @@ async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
             run("umount", str(pool.mount_point))
             await pool.mount()
             assert not await told()
-            await assert_goes_on(pool)
+            await assert_recovers(pool)
     finally:
         run("umount", "--lazy", str(state))
 
@@ -137,8 +137,8 @@ async def assert_refuses(pool: Driver, words: str) -> None:
     for work in (partial(pool.create_volume, C2), partial(pool.restore_volume, SNAPSHOT, C1)):
         with pytest.raises(DriverError, match=FULL + words):
             await work()
-    fullness = Fullness(lambda: [pool])
-    await fullness.look()
+    fullness = UsageMonitor(lambda: [pool])
+    await fullness.check()
     [warning] = fullness.warnings()
     assert words in warning
 
@@ -153,7 +153,7 @@ async def test_full_thin_pool_is_reported_and_loses_no_data(tmp_path: Path) -> N
             write(pool.path(CUSTOM) / "filler", bytes(130 * MIB))
         await assert_refuses(pool, "space: delete")
         await pool.delete_volume(CUSTOM)
-        await assert_goes_on(pool)
+        await assert_recovers(pool)
 
 
 @pytest.mark.lab
@@ -167,7 +167,7 @@ async def test_thin_pool_with_full_metadata_recovers_as_advised(tmp_path: Path) 
             await trio.run_process(["sync", "--file-system", pool.path(C1)], check=False)
             await trio.run_process(["vgextend", "small", device])
             await trio.run_process(["lvextend", "--poolmetadatasize", "+8M", "small/LXDThinPool"])
-            await assert_goes_on(pool)
+            await assert_recovers(pool)
 
 
 def use_up_metadata(name: bytes) -> None:

@@ -11,12 +11,12 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.lvm.backing import LvmBacking
 from lxdnode.drivers.storage.lvm.driver import Lvm
-from lxdnode.drivers.storage.lvm.place import Place
 from tests.drivers.test_storage_conformance import C1, C2
 from tests.harness.block import loop_device
-from tests.harness.kernels import require_thin_pools
 from tests.harness.namespaces import run
+from tests.harness.requirements import require_thin_pools
 
 GROUP = "lxdn-shared"
 
@@ -42,12 +42,12 @@ def volumes() -> list[str]:
 
 
 async def test_pool_deletion_keeps_foreign_logical_volumes(group: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, "p1", {"source": group, "lvm.use_thinpool": "false"})
-    await place.take("")
+    place = LvmBacking(tmp_path, "p1", {"source": group, "lvm.use_thinpool": "false"})
+    await place.claim("")
     make("containers_c1", "containers_c1-s1", "database")
     await place.release("")
     assert volumes() == ["database"]
-    assert not await place.is_taken()
+    assert not await place.is_claimed()
 
 
 def clone_until(message: int, trace: Path) -> None:

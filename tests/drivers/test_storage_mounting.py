@@ -9,16 +9,16 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import mounting
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import base_mounted
 from lxdnode.drivers.storage.base import Capabilities, Kind, Resources, Volume
-from lxdnode.drivers.storage.mounting import Mounting
-from lxdnode.drivers.undo import Undo
+from lxdnode.drivers.storage.base_mounted import MountingDriver
 
 C1 = Volume(Kind.CONTAINER, "c1")
 SNAPSHOT = Volume(Kind.SNAPSHOT, "c1/s1")
 
 
-class Files(Mounting):
+class Files(MountingDriver):
     """A driver that stores each volume as a file named KIND:NAME in the directory `files`."""
 
     name = "files"
@@ -38,7 +38,7 @@ class Files(Mounting):
         return self.config
 
     async def delete(self) -> None:
-        await self._take_down()
+        await self._unmount_all()
 
     async def _attach(self) -> None:
         pass
@@ -46,7 +46,7 @@ class Files(Mounting):
     async def _detach(self) -> None:
         pass
 
-    async def _all(self) -> list[Volume]:
+    async def _list_volumes(self) -> list[Volume]:
         found = (path.name.partition(":") for path in self._files.iterdir())
         return [Volume(Kind(kind), name.replace(":", "/")) for kind, _, name in found]
 
@@ -94,7 +94,7 @@ class Killed(BaseException):
     """Simulates a daemon crash, in which nothing is rolled back."""
 
 
-_STEPS = ("_clone", "_disappear", "_destroy", "_rename", "_appear")
+_STEPS = ("_clone", "_unexpose", "_destroy", "_rename", "_expose")
 
 
 async def _is_killed(work: Callable[[], Awaitable[None]], pool: Files, after: int) -> bool:
@@ -115,13 +115,13 @@ async def _is_killed(work: Callable[[], Awaitable[None]], pool: Files, after: in
         await trio.lowlevel.checkpoint()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Undo, "__aexit__", nothing)
+        patch.setattr(Rollback, "__aexit__", nothing)
         for step in _STEPS:
             patch.setattr(pool, step, counted(getattr(pool, step)))
         try:
             await work()
         except Killed:
-            mounting._brought.clear()
+            base_mounted._initialized_pools.clear()
         else:
             return False
     await pool.mount()
@@ -138,7 +138,7 @@ async def test_restore_can_be_repeated_after_crash_at_any_step(pool: Files) -> N
     while await _is_killed(restore, pool, steps):
         await restore()
         assert note.read_text() == "before"
-        assert sorted(map(str, await pool._all())) == sorted(map(str, (C1, SNAPSHOT)))
+        assert sorted(map(str, await pool._list_volumes())) == sorted(map(str, (C1, SNAPSHOT)))
         note.write_text("after")
         steps += 1
     assert steps > 5
@@ -149,7 +149,7 @@ async def test_rename_is_atomic_after_crash_at_any_step(pool: Files) -> None:
     (pool.path(C1) / "note").write_text("kept")
     names, steps = ["c1", "c2"], 0
     while await _is_killed(partial(pool.rename_volume, Volume(Kind.CONTAINER, names[0]), names[1]), pool, steps):
-        [found] = await pool._all()
+        [found] = await pool._list_volumes()
         assert (pool.path(found) / "note").read_text() == "kept"
         names = [found.name, "c2" if found.name == "c1" else "c1"]
         steps += 1
@@ -159,7 +159,7 @@ async def test_rename_is_atomic_after_crash_at_any_step(pool: Files) -> None:
 async def test_snapshot_left_mounted_by_crash_is_unmounted(pool: Files) -> None:
     await pool.create_volume(SNAPSHOT)
     async with pool.mounted(SNAPSHOT) as path:
-        mounting._brought.clear()
+        base_mounted._initialized_pools.clear()
         await pool.mount()
         assert not path.is_mount()
 
@@ -168,13 +168,13 @@ async def test_read_only_or_missing_volume_recovers_at_next_start(pool: Files) -
     await pool.create_volume(C1)
     path, hidden = pool.path(C1), pool.file(C1).with_name("hidden")
     await run("mount", "-o", "remount,ro", path)  # As the kernel does after a write error.
-    await pool.make_ready(C1)
+    await pool.activate(C1)
     (path / "note").write_text("kept")
     await run("umount", path)
     pool.file(C1).rename(hidden)
     with pytest.raises(DriverError):
-        await pool.make_ready(C1)
+        await pool.activate(C1)
     assert not path.exists()
     hidden.rename(pool.file(C1))
-    await pool.make_ready(C1)
+    await pool.activate(C1)
     assert (path / "note").read_text() == "kept"

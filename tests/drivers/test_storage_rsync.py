@@ -27,7 +27,7 @@ class Side:
     async def send(self, data: bytes) -> None:
         await self._send.send(data)
 
-    async def finish(self) -> None:
+    async def recover(self) -> None:
         await self._send.send(b"")
 
 

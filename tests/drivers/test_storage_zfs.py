@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import mounting
+from lxdnode.drivers.storage import base_mounted
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs import datasets
 from lxdnode.drivers.storage.zfs.driver import Zfs
-from tests.harness.kernels import require_zfs
+from tests.harness.requirements import require_zfs
 from tests.harness.versions import ROOT
 
 pytestmark = pytest.mark.lab
@@ -118,7 +118,7 @@ async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkey
             await pool.copy_volume(C1, C2)
         list_all = ("zfs", "list", "-H", "-r", "-t", "snapshot", "-o", "name", "lxdn-died")
         assert len(run(*list_all)) == 2
-        mounting._brought.clear()
+        base_mounted._initialized_pools.clear()
         await pool.mount()
         assert run(*list_all) == ["lxdn-died/containers/c1@daily"]
 
@@ -150,7 +150,7 @@ async def test_shared_data_is_sent_to_other_pool_once(tmp_path: Path) -> None:
             for number, snapshot in enumerate(volumes[:-1]):
                 async with other.mounted(snapshot) as files:
                     assert (files / "count").read_text() == str(number)
-        assert len(await other._all()) == 8
+        assert len(await other._list_volumes()) == 8
         assert (await other.resources()).used < 2.5 * len(large)
         await other.delete_volume(C1)
         assert (other.path(C2) / "large").read_bytes() == large
@@ -172,14 +172,14 @@ async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> N
             await pool.create_volume(volume)
             async with pool.mounted(volume) as path:
                 (path / volume.kind).touch()
-        async with pool.copies(volumes, None) as spare:
+        async with pool.temporary_clones(volumes, None) as spare:
             await pool.save(spare, files)
         await pool.unpack(packed(*files), copies)
         for copy in copies.values():
             async with pool.mounted(copy) as path:
                 assert [file.name for file in path.iterdir()] == [copy.kind]
             await pool.delete_volume(copy)
-        assert set(await pool._all()) == set(volumes)
+        assert set(await pool._list_volumes()) == set(volumes)
         assert run("zfs", "list", "-H", "-r", "-t", "snapshot", "lxdn-line") == []
 
 
@@ -193,4 +193,4 @@ async def test_backup_stream_with_properties_or_foreign_parent_is_rejected(tmp_p
             run("sh", "-c", 'zfs send "$@" > "$0"', tmp_path / "stream", *options, new)
             with pytest.raises(DriverError, match="stream is not a plain ZFS stream"):
                 await pool.unpack(packed(tmp_path / "stream"), {"stream": C2})
-        assert await pool._all() == [C1]
+        assert await pool._list_volumes() == [C1]

@@ -9,10 +9,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from lxdnode.node.wire.keypair import KeyPair, make
+from lxdnode.node.tls.keypair import KeyPair, generate
 
 
-def pair_until(days: float, weak: bool = False) -> KeyPair:
+def pair_expiring_in(days: float, weak: bool = False) -> KeyPair:
     """Return a pair that expires in `days` days (negative: expired). A `weak` key is too short for TLS."""
     private: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey = ec.generate_private_key(ec.SECP256R1())
     if weak:
@@ -32,9 +32,9 @@ def pair_until(days: float, weak: bool = False) -> KeyPair:
     return _pair(made, private)
 
 
-def pair_of_odd_version() -> KeyPair:
+def pair_with_invalid_version() -> KeyPair:
     """Return a pair with an invalid X.509 version, which OpenSSL accepts and `cryptography` rejects."""
-    pair = make()
+    pair = generate()
     der = bytearray(pair.der)
     version = der.index(bytes([0xA0, 3, 2, 1, 2])) + 4
     der[version] = 3  # This also invalidates the signature, which is never checked.
@@ -86,7 +86,7 @@ def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey | rsa.R
     return KeyPair(certificate.public_bytes(serialization.Encoding.PEM).decode(), text.decode())
 
 
-def dear_chain() -> KeyPair:
+def expensive_chain() -> KeyPair:
     """Return a client pair with a 100 KB certificate chain that is expensive to verify.
 
     OpenSSL would check each of the leaf's many names against the name constraints of each issuer.

@@ -18,7 +18,7 @@ from tests.harness.namespaces import Host, Switch, run
 
 PASSWORD = "lxd-node demo"
 LXD_NODE = Path(sys.executable).with_name("lxd-node")
-PATIENCE = float(os.environ.get("TEST_PATIENCE", "1"))
+TIMEOUT_FACTOR = float(os.environ.get("TEST_PATIENCE", "1"))
 """Multiplier for all timeouts, for slow emulated CPUs (scripts/lab)."""
 
 
@@ -49,14 +49,14 @@ def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
     OSError, ApiError and AssertionError count as "not yet", because offline members refuse connections.
 
     Args:
-        seconds: Timeout, multiplied by `PATIENCE`.
+        seconds: Timeout, multiplied by `TIMEOUT_FACTOR`.
         what: Description of the condition for the failure message.
         condition: Function to poll.
 
     Raises:
         AssertionError: The timeout expired.
     """
-    deadline = time.monotonic() + seconds * PATIENCE
+    deadline = time.monotonic() + seconds * TIMEOUT_FACTOR
     last: object = None
     while time.monotonic() < deadline:
         try:
@@ -66,13 +66,13 @@ def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
         else:
             if last:
                 return last
-        time.sleep(min(0.02 * PATIENCE**2, 1.5))  # Under emulation, frequent polling slows down the awaited work.
+        time.sleep(min(0.02 * TIMEOUT_FACTOR**2, 1.5))  # Under emulation, frequent polling slows down the awaited work.
     raise AssertionError(f"not within {seconds:g} s: {what}; last: {last!r}")
 
 
-def unhurried(seconds: float) -> float:
-    """Scale a timeout for an idle machine by the load average per CPU, and at least by `PATIENCE`."""
-    return seconds * max(PATIENCE, os.getloadavg()[0] / (os.cpu_count() or 1))
+def scaled_timeout(seconds: float) -> float:
+    """Scale a timeout for an idle machine by the load average per CPU, and at least by `TIMEOUT_FACTOR`."""
+    return seconds * max(TIMEOUT_FACTOR, os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
 _MARK = "LXD_NODE_STARTED_IN"
@@ -126,7 +126,7 @@ class Daemon:
     def start(self, *options: str) -> "Daemon":
         """Start the process without waiting for it (see `wait_ready`). Output goes to DIRECTORY.log."""
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-        with open(f"{self.directory}.log", "ab") as output, self._inhabited() as inhabit:
+        with open(f"{self.directory}.log", "ab") as output, self._namespace_prefix() as inhabit:
             self.process = subprocess.Popen(
                 [*inhabit, *self.program, "daemon", "--verbose", *options],
                 env=self.environment,
@@ -138,7 +138,7 @@ class Daemon:
         return self
 
     @contextmanager
-    def _inhabited(self) -> Iterator[list[str]]:
+    def _namespace_prefix(self) -> Iterator[list[str]]:
         """Yield the command prefix that starts the daemon in the right namespaces.
 
         If containers or helpers of the previous daemon survive, the new one joins their mount namespace, as on a real
@@ -155,7 +155,7 @@ class Daemon:
                 yield ["nsenter", f"--mount={own}/{mounts.fileno()}", f"--net={own}/{net.fileno()}", "--"]
                 within(10, "the daemon has those mounts", partial(self._has_entered, mounts.fileno()))
                 return
-        yield self.host.inhabit if self.host else []
+        yield self.host.daemon_prefix if self.host else []
 
     def _has_entered(self, mounts: int) -> bool:
         assert self.process is not None
@@ -171,7 +171,7 @@ class Daemon:
             self.get("/internal/ready")
             return True
 
-        within(unhurried(seconds), f"{self.name} is ready", ready)
+        within(scaled_timeout(seconds), f"{self.name} is ready", ready)
         return self
 
     def wait_ready_without_quorum(self, seconds: float = 15) -> "Daemon":
@@ -191,7 +191,7 @@ class Daemon:
 
         A body that is not bytes is sent as JSON.
         """
-        connection = UnixConnection(str(self.socket), timeout * PATIENCE)
+        connection = UnixConnection(str(self.socket), timeout * TIMEOUT_FACTOR)
         try:
             data = body if isinstance(body, bytes) or body is None else json.dumps(body)
             connection.request(method, path, data, headers or {})
@@ -200,7 +200,7 @@ class Daemon:
         finally:
             connection.close()
 
-    def ask(
+    def call(
         self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None, timeout: float = 60
     ) -> Any:
         """Send a request, wait for its operation if there is one, and return the response metadata.
@@ -214,36 +214,36 @@ class Daemon:
             raise ApiError(envelope["error"], status)
         if envelope["type"] != "async":
             return envelope["metadata"]
-        done = self.ask("GET", f"{envelope['operation']}/wait", timeout=timeout)
+        done = self.call("GET", f"{envelope['operation']}/wait", timeout=timeout)
         if done["status_code"] != 200:
             raise ApiError(done["err"], done["status_code"])
         return done
 
     def get(self, path: str) -> Any:
-        return self.ask("GET", path)
+        return self.call("GET", path)
 
     def put(self, path: str, body: object) -> Any:
-        return self.ask("PUT", path, body)
+        return self.call("PUT", path, body)
 
     def post(self, path: str, body: object) -> Any:
-        return self.ask("POST", path, body)
+        return self.call("POST", path, body)
 
     def patch(self, path: str, body: object) -> Any:
-        return self.ask("PATCH", path, body)
+        return self.call("PATCH", path, body)
 
     def delete(self, path: str) -> Any:
-        return self.ask("DELETE", path)
+        return self.call("DELETE", path)
 
     def lxc(
         self, *argv: str, stdin: bytes = b"", check: bool = True, timeout: float = 60
     ) -> subprocess.CompletedProcess[bytes]:
-        """Run Debian's `lxc` client against this daemon. `timeout` is scaled by `unhurried`."""
+        """Run Debian's `lxc` client against this daemon. `timeout` is scaled by `scaled_timeout`."""
         done = subprocess.run(
             [*(self.host.enter if self.host else []), "lxc", *argv],
             env=self.environment,
             input=stdin,
             capture_output=True,
-            timeout=unhurried(timeout),
+            timeout=scaled_timeout(timeout),
         )
         if check and done.returncode:
             raise AssertionError(
@@ -251,7 +251,7 @@ class Daemon:
             )
         return done
 
-    def found(self, **preseed: Any) -> None:
+    def bootstrap(self, **preseed: Any) -> None:
         """Bootstrap a cluster on this server, with extra preseed sections such as `storage_pools=[...]`."""
         wanted = {
             "config": {"core.https_address": self.address, "core.trust_password": PASSWORD},
@@ -268,7 +268,7 @@ class Daemon:
             env=self.environment,
             input=stdin,
             capture_output=True,
-            timeout=90 * PATIENCE,
+            timeout=90 * TIMEOUT_FACTOR,
         )
         if check and done.returncode:
             raise AssertionError(f"lxd-node {' '.join(argv)}: {done.stderr.decode()} {done.stdout.decode()}")
@@ -280,11 +280,11 @@ class Daemon:
         assert self.process is not None
         self.process.wait(10)
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Stop the daemon with SIGTERM, as an upgrade does. Its containers keep running."""
         self.signal(signal.SIGTERM)
         assert self.process is not None
-        self.process.wait(unhurried(20))
+        self.process.wait(scaled_timeout(20))
 
     def signal(self, number: int) -> None:
         assert self.process is not None
@@ -300,9 +300,9 @@ class Daemon:
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait(10)
-        self.sweep()
+        self.clean_up()
 
-    def sweep(self) -> None:
+    def clean_up(self) -> None:
         """Kill the containers and helpers that outlived the daemon, and unmount its mounts."""
         for pid in processes_of(self.directory):
             try:
@@ -362,7 +362,7 @@ class Cluster:
 
     def form(self, **preseed: Any) -> "Cluster":
         """Bootstrap the cluster on the first member and join the others one at a time."""
-        self.members[0].found(**preseed)
+        self.members[0].bootstrap(**preseed)
         for member in self.members[1:]:
             self.join(member)
         return self

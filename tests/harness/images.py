@@ -13,7 +13,7 @@ CONTAINERS = "/1.0/containers"
 
 
 @contextmanager
-def downloading(made: Cluster, **preseed: Any) -> Iterator[Cluster]:
+def cluster_with_image_server(made: Cluster, **preseed: Any) -> Iterator[Cluster]:
     """Run the first of three daemons as an image server and the others as a cluster with the remote "other".
 
     `preseed` gives the cluster's pools, networks and profiles.
@@ -24,7 +24,7 @@ def downloading(made: Cluster, **preseed: Any) -> Iterator[Cluster]:
         made.start()
         other, first, second = made.members
         other.patch("/1.0", {"config": {"core.https_address": other.address, "core.trust_password": PASSWORD}})
-        first.found(**preseed)
+        first.bootstrap(**preseed)
         made.join(second, through=first)
         first.lxc(
             "remote", "add", "other", f"https://{other.address}", "--accept-certificate", f"--password={PASSWORD}"
@@ -35,7 +35,7 @@ def downloading(made: Cluster, **preseed: Any) -> Iterator[Cluster]:
 
 
 @contextmanager
-def tidied(cluster: Cluster) -> Iterator[Daemon]:
+def with_cleanup(cluster: Cluster) -> Iterator[Daemon]:
     """Yield the cluster's first member. On exit, check for partial downloads and delete containers and images."""
     yield cluster[2]
     for one in cluster.members[1:]:
@@ -47,11 +47,11 @@ def tidied(cluster: Cluster) -> Iterator[Daemon]:
             server.delete(url)
 
 
-def another(seed: int) -> bytes:
+def unique_image(seed: int) -> bytes:
     """Return a busybox image whose fingerprint depends on `seed`."""
     return busybox.unified(busybox.assemble(busybox.find_busybox(), padding=1, seed=seed))
 
 
-def begun(member: Daemon, url: str, body: object) -> str:
+def start_operation(member: Daemon, url: str, body: object) -> str:
     """Start an operation and return its URL."""
     return str(json.loads(member.request("POST", url, body)[2])["operation"])

@@ -33,7 +33,7 @@ def is_running(enter: Sequence[str] = ()) -> bool:
     return subprocess.run([*enter, "test", "-e", f"{ROOT}/proc/meminfo"], timeout=10).returncode == 0
 
 
-def end(folder: Path) -> None:
+def stop(folder: Path) -> None:
     """Stop the lxcfs that was started with `folder`, unless containers still use it."""
     file = folder / "lxcfs.pid"
     with suppress(FileNotFoundError, ValueError, ProcessLookupError):

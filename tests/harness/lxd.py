@@ -47,7 +47,7 @@ class Lxd(Daemon):
         within(30, "LXD answers", lambda: self.get("/1.0")["environment"]["server_version"])
         return self
 
-    def inside(self) -> list[int]:
+    def init_pids(self) -> list[int]:
         """Return the PIDs of the children of unshare, that is, the init of LXD's PID namespace."""
         assert self.process is not None
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text()
@@ -56,17 +56,17 @@ class Lxd(Daemon):
     def kill(self) -> None:
         """Kill the init of LXD's PID namespace, and with it everything that LXD started."""
         assert self.process is not None
-        for pid in self.inside():
+        for pid in self.init_pids():
             os.kill(pid, signal.SIGKILL)
         self.process.wait(10)
 
     def stop(self) -> None:
         """Kill LXD and clean up the host."""
         self.kill()
-        self.sweep()
+        self.clean_up()
 
 
-class Neighbours:
+class InteropPair:
     """LXD and lxd-node on one switch, each with a pool and a root disk in the default profile."""
 
     def __init__(self, folder: Path, prefix: str, network: str) -> None:
@@ -74,7 +74,7 @@ class Neighbours:
         self.lxd, self.lxd_node = Lxd(folder / "l"), self._cluster[1]
         self.servers: dict[str, Daemon] = {"lxd": self.lxd, "lxd-node": self.lxd_node}
 
-    def start(self) -> "Neighbours":
+    def start(self) -> "InteropPair":
         self._cluster.start()
         self.lxd.start()
         for server in self.servers.values():
@@ -88,7 +88,7 @@ class Neighbours:
 
     def _plug(self) -> None:
         self.addresses = {"lxd-node": self.lxd_node.address}
-        self.addresses["lxd"] = f"{self._cluster.switch.plug(self.lxd.inside()[0], 9)}:8443"
+        self.addresses["lxd"] = f"{self._cluster.switch.attach_process(self.lxd.init_pids()[0], 9)}:8443"
 
     def revive(self, server: Daemon) -> None:
         """Restart a server that was killed."""
@@ -102,12 +102,12 @@ class Neighbours:
     def slow(self, rate: int) -> Iterator[Callable[[], int]]:
         """Limit the link between the servers to `rate` kbit/s. Yield a function that counts the bytes transferred."""
         switch = self._cluster.switch
-        before = switch.passed(1)
-        switch.narrow(1, rate)
+        before = switch.bytes_transferred(1)
+        switch.throttle(1, rate)
         try:
-            yield lambda: switch.passed(1) - before
+            yield lambda: switch.bytes_transferred(1) - before
         finally:
-            switch.widen(1)
+            switch.unthrottle(1)
 
     def stop(self) -> None:
         self.lxd.stop()

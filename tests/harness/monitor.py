@@ -31,23 +31,23 @@ class Monitor:
                 stdout=out,
                 stderr=subprocess.DEVNULL,
             )
-        within(10, f"{self._member.name} is listened to", self._is_heard)
+        within(10, f"{self._member.name} is listened to", self._is_subscribed)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._process.terminate()
         self._process.wait(10)
 
-    def _is_heard(self) -> bool:
+    def _is_subscribed(self) -> bool:
         self._poke()
-        return bool(self.heard())
+        return bool(self.events())
 
     @property
     def has_ended(self) -> bool:
         """Whether the client has exited by itself."""
         return self._process.poll() is not None
 
-    def heard(self) -> list[dict[str, Any]]:
+    def events(self) -> list[dict[str, Any]]:
         """Return the metadata of the events received so far, including those caused by `poke`."""
         lines = self._path.read_text().splitlines()
         return [json.loads(line)["metadata"] for line in lines if line.endswith("}")]

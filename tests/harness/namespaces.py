@@ -34,7 +34,7 @@ class Host:
         return ["nsenter", f"--net=/run/netns/{self.namespace}", "--"]
 
     @property
-    def inhabit(self) -> list[str]:
+    def daemon_prefix(self) -> list[str]:
         """The command prefix for a daemon: like `enter`, with a private mount namespace.
 
         Its /sys shows the namespace's interfaces, because liblxc looks for bridges there, and the host's cgroups and
@@ -89,7 +89,7 @@ class Switch:
         run("ip", "-n", name, "addr", "add", f"{host.address}/24", "dev", "eth0")
         run("ip", "-n", name, "link", "set", "eth0", "up")
 
-    def plug(self, pid: int, number: int) -> str:
+    def attach_process(self, pid: int, number: int) -> str:
         """Connect the network namespace of a process to the switch and return its IP address.
 
         The MAC address is fixed so that neighbor caches stay valid after a restart. The old port is deleted first,
@@ -112,17 +112,17 @@ class Switch:
         """Bring a host's link back up."""
         run("ip", "-n", self._name, "link", "set", f"port{number}", "up")
 
-    def narrow(self, number: int, rate: int) -> None:
+    def throttle(self, number: int, rate: int) -> None:
         """Limit a host's link to `rate` kbit/s in each direction, with at most 500 ms of queueing."""
         for end in self._ends(number):
             run(*end, "root", "tbf", "rate", f"{rate}kbit", "burst", "4k", "latency", "500ms")
 
-    def widen(self, number: int) -> None:
+    def unthrottle(self, number: int) -> None:
         """Remove the rate limit from a host's link."""
         for end in self._ends(number):
             run(*end, "root", "pfifo")
 
-    def passed(self, number: int) -> int:
+    def bytes_transferred(self, number: int) -> int:
         """Return the total number of bytes that a host has sent and received."""
         shown = run("ip", "-n", self.host(number).namespace, "-s", "-j", "link", "show", "eth0")
         [link] = json.loads(shown)

@@ -24,19 +24,19 @@ class OpenVSwitch:
         database = str(directory / "conf.db")
         run("ovsdb-tool", "create", database, _SCHEMA)
         self._run(*enter, "ovsdb-server", database, f"--remote=punix:{directory / 'db.sock'}", *_SERVICE)
-        self.ask("--no-wait", "init")
+        self.vsctl("--no-wait", "init")
         self._process = [*enter, "ovs-vswitchd", *_SERVICE]
         self.start()
 
     def start(self) -> None:
-        """Start ovs-vswitchd, initially or after `fall`."""
+        """Start ovs-vswitchd, initially or after `crash`."""
         self._run(*self._process)
 
-    def fall(self) -> None:
+    def crash(self) -> None:
         """Kill ovs-vswitchd."""
         os.kill(int((self._directory / "ovs-vswitchd.pid").read_text()), signal.SIGKILL)
 
-    def ask(self, *words: str) -> str:
+    def vsctl(self, *words: str) -> str:
         """Run `ovs-vsctl` and return its output."""
         return self._run("ovs-vsctl", "--timeout=10", *words)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import idmap
+from lxdnode.drivers.linux import idmap
 
 
 @contextmanager

@@ -9,7 +9,7 @@ C1 = "/1.0/containers/c1"
 
 
 @contextmanager
-def made_on(server: Daemon, name: str, driver: str, config: Mapping[str, str]) -> Iterator[Daemon]:
+def temporary_pool(server: Daemon, name: str, driver: str, config: Mapping[str, str]) -> Iterator[Daemon]:
     """Create a loop-backed pool. On exit, delete all containers and the pool, and check that its file is gone."""
     server.post("/1.0/storage-pools", {"name": name, "driver": driver, "config": config})
     yield server
@@ -35,7 +35,7 @@ def start(server: Daemon) -> None:
 
 def write(server: Daemon, text: str) -> None:
     """Write /root/note in c1."""
-    server.ask("POST", f"{C1}/files?path=/root/note", text.encode())
+    server.call("POST", f"{C1}/files?path=/root/note", text.encode())
 
 
 def read(server: Daemon, name: str = "c1") -> str:
@@ -43,12 +43,12 @@ def read(server: Daemon, name: str = "c1") -> str:
     return server.request("GET", f"/1.0/containers/{name}/files?path=/root/note")[2].decode()
 
 
-def put_back_after_a_restart(server: Daemon) -> None:
+def check_restore_after_restart(server: Daemon) -> None:
     """Snapshot the running c1, restart the daemon, and check that copying and restoring work."""
     write(server, "before")
     server.post(f"{C1}/snapshots", {"name": "s1"})
     write(server, "after")
-    server.end()
+    server.terminate()
     server.start().wait_ready()
     assert read(server) == "after"
     server.post("/1.0/containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}})

@@ -9,12 +9,12 @@ import subprocess
 from pathlib import Path
 
 from lxdnode.node.version import VERSION
-from lxdnode.raft.transaction import LEVEL
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE = "9bffce59479304975693f2a58e79fa33670b792d"
 """The commit ID of the last release. Not every clone has the tags."""
-NEXT_LEVEL, NEXT_VERSION = LEVEL + 1, "9.9.0"
+NEXT_LEVEL, NEXT_VERSION = SCHEMA_VERSION + 1, "9.9.0"
 _PACKAGES = ("api", "drivers", "node", "raft", "src")
 
 
@@ -26,7 +26,7 @@ def release(target: Path) -> Path:
     """Extract the last release into `target`, which must not exist."""
     packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *_PACKAGES], capture_output=True)
     if packed.returncode:
-        raise NotInThisClone(f"{RELEASE[:7]} cannot be had: {packed.stderr.decode().strip()}")
+        raise NotInThisClone(f"{RELEASE[:7]} cannot be extracted: {packed.stderr.decode().strip()}")
     target.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", target], input=packed.stdout, check=True)
     return target
@@ -36,7 +36,11 @@ def next_release(target: Path) -> Path:
     """Copy the current source into `target` with a higher schema version, a new profile field and a new table."""
     for package in _PACKAGES:
         shutil.copytree(ROOT / package, target / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    _edit(target / "raft/transaction.py", f"\nLEVEL = {LEVEL}\n", f"\nLEVEL = {NEXT_LEVEL}\n")
+    _edit(
+        target / "raft/fsm/transaction.py",
+        f"\nSCHEMA_VERSION = {SCHEMA_VERSION}\n",
+        f"\nSCHEMA_VERSION = {NEXT_LEVEL}\n",
+    )
     _edit(target / "node/version.py", f'\nVERSION = "{VERSION}"\n', f'\nVERSION = "{NEXT_VERSION}"\n')
     _edit(
         target / "node/profiles/records.py",
@@ -44,9 +48,9 @@ def next_release(target: Path) -> Path:
         '    devices: dict[str, dict[str, str]] = {}\n    future: str = "field"\n',
     )
     _edit(
-        target / "node/profiles/rules.py",
-        "    draft.put(PROFILES, id, profile)\n    return id\n",
-        "    draft.put(PROFILES, id, profile)\n    draft.put(FUTURES, id, profile)\n    return id\n\n\n"
+        target / "node/profiles/db.py",
+        "    tx.put(PROFILES, id, profile)\n    return id\n",
+        "    tx.put(PROFILES, id, profile)\n    tx.put(FUTURES, id, profile)\n    return id\n\n\n"
         'FUTURES = type(PROFILES)("futures", Profile)\n',
     )
     return target
@@ -54,5 +58,5 @@ def next_release(target: Path) -> Path:
 
 def _edit(path: Path, old: str, new: str) -> None:
     text = path.read_text()
-    assert text.count(old) == 1, f"{path} has not exactly one {old!r}"
+    assert text.count(old) == 1, f"{path} does not contain exactly one {old!r}"
     path.write_text(text.replace(old, new))

@@ -18,9 +18,9 @@ from lxdnode.drivers.images.templating.values import (
     is_number,
     limited,
     numbers,
-    shown,
     to_bytes,
     to_float,
+    to_string,
 )
 
 _TOKEN = re.compile(
@@ -28,7 +28,7 @@ _TOKEN = re.compile(
     r"""|(?P<symbol>==|!=|<>|<=|>=|&&|\|\||[-+*/%^<>|:,.()!=])|(?P<end>\Z))""",
     re.ASCII,
 )
-_WORDS = {"true": True, "false": False}
+_BOOLEANS = {"true": True, "false": False}
 _COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
     "==": equal,
     "!=": lambda a, b: not equal(a, b),
@@ -60,7 +60,7 @@ class Tokens:
     def __init__(self, text: str, line: int) -> None:
         self.line = line
         self.filters: list[str] = []
-        self._words: list[tuple[str, str]] = []
+        self._tokens: list[tuple[str, str]] = []
         place = 0
         while place < len(text):
             match = _TOKEN.match(text, place)
@@ -68,18 +68,18 @@ class Tokens:
                 raise TemplateError(f"invalid syntax at {text[place:].strip()[:20]!r}")
             place = match.end()
             if match.lastgroup and match.lastgroup != "end":
-                self._words.append((match.lastgroup, match[match.lastgroup]))
-        self._place = 0
+                self._tokens.append((match.lastgroup, match[match.lastgroup]))
+        self._position = 0
 
     @property
     def next(self) -> tuple[str, str]:
         """The next token as (kind, text), or ("end", "") after the last one."""
-        return self._words[self._place] if self._place < len(self._words) else ("end", "")
+        return self._tokens[self._position] if self._position < len(self._tokens) else ("end", "")
 
     @property
     def is_assignment(self) -> bool:
         """Whether the next tokens are `NAME =`."""
-        following = self._words[self._place : self._place + 2]
+        following = self._tokens[self._position : self._position + 2]
         return [kind for kind, _ in following] == ["name", "symbol"] and following[1][1] == "="
 
     def take(self, *words: str) -> str:
@@ -87,7 +87,7 @@ class Tokens:
         kind, word = self.next
         if kind == "text" or word not in words:
             return ""
-        self._place += 1
+        self._position += 1
         return word
 
     def expect(self, word: str) -> None:
@@ -95,15 +95,15 @@ class Tokens:
         if not self.take(word):
             raise TemplateError(f"expected {word!r}, found {self._found}")
 
-    def take_any(self, kind: str) -> str:
+    def expect_kind(self, kind: str) -> str:
         """Consume and return a token of the given kind, or raise `TemplateError`."""
         found, word = self.next
         if found != kind:
             raise TemplateError(f"expected a {'string' if kind == 'text' else kind}, found {self._found}")
-        self._place += 1
+        self._position += 1
         return word
 
-    def end(self) -> None:
+    def expect_end(self) -> None:
         """Raise `TemplateError` if the tag has tokens left."""
         if self.next[0] != "end":
             raise TemplateError(f"expected the end of the tag, found {self._found}")
@@ -114,7 +114,10 @@ class Tokens:
 
 
 def expression(tokens: Tokens) -> Evaluate:
-    """Parse the longest possible expression. As in pongo2, `and` and `or` have equal precedence and group to the right."""
+    """Parse the longest possible expression.
+
+    As in pongo2, `and` and `or` have equal precedence and group to the right.
+    """
     left = _comparison(tokens)
     word = tokens.take("and", "or", "&&", "||")
     if not word:
@@ -139,7 +142,7 @@ def _comparison(tokens: Tokens) -> Evaluate:
 
 def _contains(container: Any, value: Any) -> bool:
     if isinstance(container, str):
-        return shown(value) in container
+        return to_string(value) in container
     return isinstance(container, list | Mapping) and isinstance(value, str) and value in container
 
 
@@ -220,7 +223,7 @@ def filtered(tokens: Tokens, value: Evaluate) -> Evaluate:
 
 def apply_filter(tokens: Tokens, value: Evaluate) -> Evaluate:
     """Parse one filter and return a function that applies it to `value`."""
-    name = tokens.take_any("name")
+    name = tokens.expect_kind("name")
     work = FILTERS.get(name)
     if work is None:
         raise TemplateError(f"unknown filter {name[:40]!r}")
@@ -245,11 +248,11 @@ def operand(tokens: Tokens) -> Evaluate:
     if kind == "text":
         constant: Any = string(tokens)
     elif kind == "number":
-        tokens.take_any("number")
-        constant = float(f"{word}.{tokens.take_any('number')}") if tokens.take(".") else limited(int(word))
-    elif word in _WORDS:
-        tokens.take_any("name")
-        constant = _WORDS[word]
+        tokens.expect_kind("number")
+        constant = float(f"{word}.{tokens.expect_kind('number')}") if tokens.take(".") else limited(int(word))
+    elif word in _BOOLEANS:
+        tokens.expect_kind("name")
+        constant = _BOOLEANS[word]
     else:
         return _variable(tokens)
     return _counted(lambda r: constant)
@@ -257,7 +260,7 @@ def operand(tokens: Tokens) -> Evaluate:
 
 def string(tokens: Tokens) -> str:
     """Read a string literal and return its value."""
-    return re.sub(r"\\(.)", _unescape, tokens.take_any("text")[1:-1])
+    return re.sub(r"\\(.)", _unescape, tokens.expect_kind("text")[1:-1])
 
 
 def _unescape(match: re.Match[str]) -> str:
@@ -279,7 +282,7 @@ def _counted(value: Evaluate) -> Evaluate:
 
 def _variable(tokens: Tokens) -> Evaluate:
     """Parse a name followed by keys, indexes and calls. A function without parentheses is called too."""
-    name = tokens.take_any("name")
+    name = tokens.expect_kind("name")
     parts: list[str | list[Evaluate]] = []
     while word := tokens.take(".", "("):
         parts.append(_arguments(tokens) if word == "(" else _key(tokens))
@@ -297,7 +300,7 @@ def _variable(tokens: Tokens) -> Evaluate:
 
 
 def _key(tokens: Tokens) -> str:
-    return tokens.take_any("number" if tokens.next[0] == "number" else "name")
+    return tokens.expect_kind("number" if tokens.next[0] == "number" else "name")
 
 
 def _part(value: Any, key: str) -> Any:

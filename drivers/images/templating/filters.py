@@ -15,10 +15,10 @@ from lxdnode.drivers.images.templating.values import (
     check_length,
     is_number,
     length,
-    shown,
     to_bytes,
     to_float,
     to_int,
+    to_string,
 )
 
 Filter = Callable[[Any, Any], Any]
@@ -27,15 +27,15 @@ _KEYPAD = str.maketrans(string.ascii_letters, "22233344455566677778889999" * 2)
 
 
 def _on_text(work: Callable[[str], Any]) -> Filter:
-    return lambda value, _: work(shown(value))
+    return lambda value, _: work(to_string(value))
 
 
 def _with_count(work: Callable[[str, int], Any]) -> Filter:
-    return lambda value, count: work(shown(value), to_int(count))
+    return lambda value, count: work(to_string(value), to_int(count))
 
 
 def _add(value: Any, other: Any) -> Any:
-    return value + other if is_number(value) and is_number(other) else shown(value) + shown(other)
+    return value + other if is_number(value) and is_number(other) else to_string(value) + to_string(other)
 
 
 def _element(index: int) -> Filter:
@@ -49,17 +49,17 @@ def _random(value: Any, _: Any) -> Any:
 def _join(value: Any, separator: Any) -> Any:
     if not isinstance(value, list | str):
         return value
-    text = shown(separator)
+    text = to_string(separator)
     check_length(len(text) * (len(value) - 1))
-    return text.join(map(shown, value))
+    return text.join(map(to_string, value))
 
 
 def _split(value: Any, separator: Any) -> list[str]:
-    return shown(value).split(shown(separator)) if shown(separator) else list(shown(value))
+    return to_string(value).split(to_string(separator)) if to_string(separator) else list(to_string(value))
 
 
 def _slice(value: Any, bounds: Any) -> Any:
-    parts = [to_int(part) for part in shown(bounds).split(":", 2)]
+    parts = [to_int(part) for part in to_string(bounds).split(":", 2)]
     if len(parts) != 2 or parts[0] < 0:
         raise TemplateError('filter slice takes "FROM:TO", and FROM cannot be negative')
     first, last = parts
@@ -105,7 +105,7 @@ def _padding(value: Any, width: Any) -> int:
 
 def _center(value: Any, width: Any) -> str:
     spaces = _padding(value, width)
-    return " " * (spaces - spaces // 2) + shown(value) + " " * (spaces // 2)
+    return " " * (spaces - spaces // 2) + to_string(value) + " " * (spaces // 2)
 
 
 def _float_format(value: Any, argument: Any) -> Any:
@@ -120,25 +120,25 @@ def _float_format(value: Any, argument: Any) -> Any:
 
 
 def _digit(value: Any, position: Any) -> Any:
-    digits, index = to_bytes(shown(value)), to_int(position)
+    digits, index = to_bytes(to_string(value)), to_int(position)
     return (digits[-index] - ord("0")) % 256 if 0 < index <= len(digits) else value
 
 
 def _date(value: Any, layout: Any) -> str:
     if not isinstance(value, datetime):
         raise TemplateError("filters date and time need a time value: use {% now %} for the current time")
-    return format_time(shown(layout), value)
+    return format_time(to_string(layout), value)
 
 
 def _yes_no(value: Any, argument: Any) -> str:
-    words = (shown(argument) or "yes,no").split(",", 3)
+    words = (to_string(argument) or "yes,no").split(",", 3)
     if len(words) not in (2, 3):
         raise TemplateError("filter yesno takes two or three words, separated by commas")
     return [*words, "maybe"][2 if value is None else 0 if value else 1]
 
 
 def _pluralize(value: Any, argument: Any) -> str:
-    endings = (shown(argument) if length(argument) else "s").split(",", 2)
+    endings = (to_string(argument) if length(argument) else "s").split(",", 2)
     if not is_number(value) or len(endings) > 2:
         raise TemplateError("filter pluralize works on a number and takes at most two endings")
     return ["", *endings][-2 if to_int(value) == 1 else -1]
@@ -149,7 +149,7 @@ FILTERS: Mapping[str, Filter] = {
     "addslashes": _on_text(lambda text: re.sub(r"([\\'\"])", r"\\\1", text)),
     "capfirst": _capitalize,
     "center": _center,
-    "cut": lambda value, what: shown(value).replace(shown(what), ""),
+    "cut": lambda value, what: to_string(value).replace(to_string(what), ""),
     "date": _date,
     "default": lambda value, other: value if value else other,
     "default_if_none": lambda value, other: other if value is None else value,
@@ -169,18 +169,18 @@ FILTERS: Mapping[str, Filter] = {
     "linebreaks": _on_text(markup.paragraphs),
     "linebreaksbr": _on_text(lambda text: text.replace("\n", "<br />")),
     "linenumbers": _on_text(_number_lines),
-    "ljust": lambda value, width: shown(value) + " " * _padding(value, width),
+    "ljust": lambda value, width: to_string(value) + " " * _padding(value, width),
     "lower": _on_text(str.lower),
     "make_list": _on_text(list),
     "phone2numeric": _on_text(lambda text: text.translate(_KEYPAD)),
     "pluralize": _pluralize,
     "random": _random,
-    "removetags": lambda value, names: markup.remove_tags(shown(value), shown(names)),
+    "removetags": lambda value, names: markup.remove_tags(to_string(value), to_string(names)),
     "rjust": _with_count(lambda text, width: format_value(f"%{width}s", text)),
     "safe": lambda value, _: value,
     "slice": _slice,
     "split": _split,
-    "stringformat": lambda value, layout: format_value(shown(layout), value),
+    "stringformat": lambda value, layout: format_value(to_string(layout), value),
     "striptags": _on_text(markup.strip_tags),
     "time": _date,
     "title": _title,
@@ -190,7 +190,7 @@ FILTERS: Mapping[str, Filter] = {
     "truncatewords_html": _with_count(markup.truncate_words),
     "upper": _on_text(str.upper),
     "urlencode": _on_text(lambda text: quote_plus(to_bytes(text))),
-    "urlize": lambda value, escaped: markup.urlize(shown(value), escaped=escaped is not False),
+    "urlize": lambda value, escaped: markup.urlize(to_string(value), escaped=escaped is not False),
     "urlizetrunc": _with_count(lambda text, limit: markup.urlize(text, limit=limit)),
     "wordcount": _on_text(lambda text: len(text.split())),
     "wordwrap": _with_count(_wrap),

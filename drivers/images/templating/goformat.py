@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
-from lxdnode.drivers.images.templating.values import check_length, shown, to_bytes
+from lxdnode.drivers.images.templating.values import check_length, to_bytes, to_string
 
 _DIRECTIVE = re.compile(r"%([-+ 0#]*)([0-9]*)(?:\.([0-9]*))?(.?)", re.DOTALL)
 _TYPE_NAMES = {bool: "bool", int: "int", float: "float64", list: "[]string", type(None): "<nil>"}
@@ -53,7 +53,7 @@ def _convert(value: Any, verb: str, flags: str, precision: int | None) -> str:
     if type(value) is float and verb in "veEfFgG":
         return format(value, f"{sign}.{6 if precision is None else precision}{verb.replace('v', 'g')}")
     if isinstance(value, str | list | Mapping) and verb in "vs":
-        return shown(value)[:precision]
+        return to_string(value)[:precision]
     if isinstance(value, str) and verb == "q":
         return json.dumps(value[:precision], ensure_ascii=False)
     if isinstance(value, str) and verb in "xX":
@@ -68,7 +68,7 @@ def _shortest(value: float) -> str:
     """Return the shortest string that parses back to the float `value`, with an exponent if it is large or small."""
     digits = Decimal(repr(value)).normalize()
     if not digits.is_finite():
-        return shown(value)
+        return to_string(value)
     if -4 <= digits.adjusted() < 6:
         return f"{digits:f}"
     return f"{digits.scaleb(-digits.adjusted()):f}e{digits.adjusted():+03d}"
@@ -79,7 +79,7 @@ def _plain(value: Any) -> str:
         return "<nil>"
     if type(value) is float:
         return _shortest(value)
-    return shown(value).lower() if type(value) is bool else shown(value)
+    return to_string(value).lower() if type(value) is bool else to_string(value)
 
 
 def _type_name(value: Any) -> str:
@@ -132,7 +132,7 @@ def format_time(layout: str, time: datetime) -> str:
 
 
 TIME_METHODS: dict[str, Callable[..., Any]] = {
-    "Format": lambda time, layout: format_time(shown(layout), time),
+    "Format": lambda time, layout: format_time(to_string(layout), time),
     "UTC": lambda time: time.astimezone(UTC),
     "Unix": lambda time: int(time.timestamp()),
     "Year": lambda time: time.year,

@@ -22,11 +22,11 @@ from lxdnode.drivers.images.templating.values import (
     equal,
     items,
     limited,
-    shown,
     to_float,
+    to_string,
 )
 
-_REFUSED = ("include", "extends", "import", "ssi")
+_FORBIDDEN_TAGS = ("include", "extends", "import", "ssi")
 _FAKE_NOW = datetime(2014, 2, 5, 18, 31, 45, tzinfo=UTC)
 """The time of `{% now "..." fake %}`."""
 _LOREM = (
@@ -47,7 +47,7 @@ _LITERALS = {
 }
 
 
-class _Source:
+class _Parser:
     """Template parser state: the remaining pieces and the named cycles defined so far."""
 
     def __init__(self, text: str) -> None:
@@ -68,17 +68,17 @@ class _Source:
                 continue
             with at_line(line):
                 tokens = Tokens(content, line)
-                name = tokens.take_any("name") if kind == "tag" else ""
+                name = tokens.expect_kind("name") if kind == "tag" else ""
                 if name in ends:
                     return _sequence(nodes), name, tokens
                 nodes.append((line, self._tag(name, tokens) if name else _value(tokens)))
-                tokens.end()
+                tokens.expect_end()
         if ends:
             raise TemplateError(f"{ends[-1]!r} is missing")
         return _sequence(nodes), "", Tokens("", 0)
 
     def _tag(self, name: str, tokens: Tokens) -> Node:
-        if name in _REFUSED:
+        if name in _FORBIDDEN_TAGS:
             raise TemplateError(f"tag {name!r} is not allowed: templates cannot read files")
         if name not in _TAGS:
             raise TemplateError(f"unknown or misplaced tag {name[:40]!r}")
@@ -93,24 +93,24 @@ class _Source:
         raise TemplateError(f"{end!r} is missing")
 
 
-def render(text: str, variables: Mapping[str, Any], end: float = math.inf) -> str:
+def render(text: str, variables: Mapping[str, Any], deadline: float = math.inf) -> str:
     """Render a template. Undefined variables render as empty strings.
 
     Args:
         variables: Maps, lists, strings, numbers and functions that the template can use.
-        end: Deadline in terms of `time.thread_time`.
+        deadline: Deadline in terms of `time.thread_time`.
 
     Raises:
         TemplateError: The template is invalid or exceeds a limit.
     """
-    rendering = Rendering(variables, end)
+    rendering = Rendering(variables, deadline)
     parse(text)(rendering)
     return rendering.text
 
 
 def parse(text: str) -> Node:
     """Compile a template into a function that renders it, or raise `TemplateError`."""
-    return _Source(text).body()[0]
+    return _Parser(text).body()[0]
 
 
 def _sequence(nodes: list[tuple[int, Node]]) -> Node:
@@ -133,7 +133,7 @@ def _nothing(r: Rendering) -> None:
 
 def _value(tokens: Tokens) -> Node:
     value = _printable(tokens)
-    return lambda r: r.write(shown(value(r)))
+    return lambda r: r.write(to_string(value(r)))
 
 
 def _printable(tokens: Tokens) -> Evaluate:
@@ -158,24 +158,24 @@ def _expressions(tokens: Tokens, parse: Callable[[Tokens], Evaluate] = expressio
     return found
 
 
-def _branches(source: _Source, end: str) -> tuple[Node, Node]:
+def _branches(source: _Parser, end: str) -> tuple[Node, Node]:
     """Parse a body and its optional `else` branch."""
     then, word, _ = source.body("else", end)
     return then, source.body(end)[0] if word == "else" else _nothing
 
 
-def _if(source: _Source, tokens: Tokens) -> Node:
+def _if(source: _Parser, tokens: Tokens) -> Node:
     branches: list[tuple[int, Evaluate, Node]] = []
     word = "if"
     while word != "endif":
         line, is_else = tokens.line, word == "else"
         with at_line(line):
             condition = (lambda r: True) if is_else else expression(tokens)
-            tokens.end()
+            tokens.expect_end()
         body, word, tokens = source.body("endif") if is_else else source.body("elif", "else", "endif")
         branches.append((line, condition, body))
     with at_line(tokens.line):
-        tokens.end()
+        tokens.expect_end()
 
     def run(r: Rendering) -> None:
         for line, condition, body in branches:
@@ -187,8 +187,8 @@ def _if(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _if_equal(wanted: bool) -> Callable[[_Source, Tokens], Node]:
-    def parse(source: _Source, tokens: Tokens) -> Node:
+def _if_equal(wanted: bool) -> Callable[[_Parser, Tokens], Node]:
+    def parse(source: _Parser, tokens: Tokens) -> Node:
         left, right = expression(tokens), expression(tokens)
         then, otherwise = _branches(source, "endifequal" if wanted else "endifnotequal")
         return lambda r: then(r) if equal(left(r), right(r)) is wanted else otherwise(r)
@@ -196,9 +196,9 @@ def _if_equal(wanted: bool) -> Callable[[_Source, Tokens], Node]:
     return parse
 
 
-def _for(source: _Source, tokens: Tokens) -> Node:
-    key = tokens.take_any("name")
-    value = tokens.take_any("name") if tokens.take(",") else ""
+def _for(source: _Parser, tokens: Tokens) -> Node:
+    key = tokens.expect_kind("name")
+    value = tokens.expect_kind("name") if tokens.take(",") else ""
     tokens.expect("in")
     sequence = expression(tokens)
     is_reversed, is_sorted = bool(tokens.take("reversed")), bool(tokens.take("sorted"))
@@ -209,7 +209,7 @@ def _for(source: _Source, tokens: Tokens) -> Node:
         whole = sequence(r)
         found = items(whole)
         if is_sorted:
-            found = sorted(found, key=shown)
+            found = sorted(found, key=to_string)
             r.step(found)
         parent = r.scope.get("forloop")
         # All iterations share one scope, so a variable that is set in one is visible in the next.
@@ -238,8 +238,8 @@ def _loop(number: int, count: int, parent: Any) -> dict[str, Any]:
     }
 
 
-def _set(source: _Source, tokens: Tokens) -> Node:
-    name = tokens.take_any("name")
+def _set(source: _Parser, tokens: Tokens) -> Node:
+    name = tokens.expect_kind("name")
     tokens.expect("=")
     value = expression(tokens)
 
@@ -249,18 +249,18 @@ def _set(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _with(source: _Source, tokens: Tokens) -> Node:
+def _with(source: _Parser, tokens: Tokens) -> Node:
     """Parse `with a=1 b=2`, or the older form `with 1 as a`."""
     pairs: dict[str, Evaluate] = {}
     while tokens.next[0] != "end":
         if tokens.is_assignment:
-            name = tokens.take_any("name")
+            name = tokens.expect_kind("name")
             tokens.expect("=")
             pairs[name] = expression(tokens)
         else:
             value = expression(tokens)
             tokens.expect("as")
-            pairs[tokens.take_any("name")] = value
+            pairs[tokens.expect_kind("name")] = value
     body = source.body("endwith")[0]
 
     def run(r: Rendering) -> None:
@@ -270,12 +270,12 @@ def _with(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _comment(source: _Source, tokens: Tokens) -> Node:
+def _comment(source: _Parser, tokens: Tokens) -> Node:
     source.skip("endcomment")
     return _nothing
 
 
-def _autoescape(source: _Source, tokens: Tokens) -> Node:
+def _autoescape(source: _Parser, tokens: Tokens) -> Node:
     mode = tokens.take("on", "off")
     if not mode:
         raise TemplateError("tag autoescape takes 'on' or 'off'")
@@ -289,34 +289,34 @@ def _autoescape(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _block(source: _Source, tokens: Tokens) -> Node:
+def _block(source: _Parser, tokens: Tokens) -> Node:
     """Parse a `block` tag. Template inheritance is not supported, so a block always renders its own body."""
-    tokens.take_any("name")
+    tokens.expect_kind("name")
     return source.body("endblock")[0]
 
 
-def _spaceless(source: _Source, tokens: Tokens) -> Node:
+def _spaceless(source: _Parser, tokens: Tokens) -> Node:
     body = source.body("endspaceless")[0]
     return lambda r: r.write(re.sub(r">\s+<", "><", r.capture(body), flags=re.ASCII))
 
 
-def _filter(source: _Source, tokens: Tokens) -> Node:
+def _filter(source: _Parser, tokens: Tokens) -> Node:
     value = filtered(tokens, apply_filter(tokens, lambda r: r.scope[""]))
     body = source.body("endfilter")[0]
 
     def run(r: Rendering) -> None:
         with r.inner({"": r.capture(body)}):
-            r.write(shown(value(r)))
+            r.write(to_string(value(r)))
 
     return run
 
 
-def _first_of(source: _Source, tokens: Tokens) -> Node:
+def _first_of(source: _Parser, tokens: Tokens) -> Node:
     values = _expressions(tokens, _printable)
-    return lambda r: r.write(shown(next((found for value in values if (found := value(r))), None)))
+    return lambda r: r.write(to_string(next((found for value in values if (found := value(r))), None)))
 
 
-def _cycle(source: _Source, tokens: Tokens) -> Node:
+def _cycle(source: _Parser, tokens: Tokens) -> Node:
     """Parse `cycle A B [as NAME [silent]]`, or `cycle NAME`, which advances a named cycle."""
     first = tokens.next[1]
     values = _expressions(tokens)
@@ -324,7 +324,7 @@ def _cycle(source: _Source, tokens: Tokens) -> Node:
         return source.cycles[first]
     if not values:
         raise TemplateError("tag cycle needs at least one value")
-    name = tokens.take_any("name") if tokens.take("as") else ""
+    name = tokens.expect_kind("name") if tokens.take("as") else ""
     is_silent = bool(tokens.take("silent"))
     turns = cycle(values)
 
@@ -333,14 +333,14 @@ def _cycle(source: _Source, tokens: Tokens) -> Node:
         if name:
             next((scope for scope in r.scope.maps if name in scope), r.scope.maps[0])[name] = found
         if not is_silent:
-            r.write(shown(found))
+            r.write(to_string(found))
 
     if name:
         source.cycles[name] = run
     return run
 
 
-def _if_changed(source: _Source, tokens: Tokens) -> Node:
+def _if_changed(source: _Parser, tokens: Tokens) -> Node:
     watched = _expressions(tokens)
     then, otherwise = _branches(source, "endifchanged")
     last_text = ""
@@ -362,12 +362,12 @@ def _if_changed(source: _Source, tokens: Tokens) -> Node:
     return compare_values if watched else compare_output
 
 
-def _macro(source: _Source, tokens: Tokens) -> Node:
-    name = tokens.take_any("name")
+def _macro(source: _Parser, tokens: Tokens) -> Node:
+    name = tokens.expect_kind("name")
     defaults: dict[str, Evaluate] = {}
     tokens.expect("(")
     while not tokens.take(")"):
-        parameter = tokens.take_any("name")
+        parameter = tokens.expect_kind("name")
         defaults[parameter] = expression(tokens) if tokens.take("=") else _nothing
         if not tokens.take(","):
             tokens.expect(")")
@@ -392,14 +392,14 @@ def _macro(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _now(source: _Source, tokens: Tokens) -> Node:
+def _now(source: _Parser, tokens: Tokens) -> Node:
     layout, is_fake = string(tokens), bool(tokens.take("fake"))
     return lambda r: r.write(format_time(layout, _FAKE_NOW if is_fake else datetime.now().astimezone()))
 
 
-def _lorem(source: _Source, tokens: Tokens) -> Node:
+def _lorem(source: _Parser, tokens: Tokens) -> Node:
     """Parse `lorem [COUNT] [w|p|b] [random]`: words, HTML paragraphs or plain paragraphs."""
-    count = int(tokens.take_any("number")) if tokens.next[0] == "number" else 1
+    count = int(tokens.expect_kind("number")) if tokens.next[0] == "number" else 1
     method, is_random = tokens.take("w", "p", "b"), bool(tokens.take("random"))
     parts = _LOREM.split() if method == "w" else [f"<p>{_LOREM}</p>" if method == "p" else _LOREM]
     separator = " " if method == "w" else "\n"
@@ -412,9 +412,9 @@ def _lorem(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _width_ratio(source: _Source, tokens: Tokens) -> Node:
+def _width_ratio(source: _Parser, tokens: Tokens) -> Node:
     value, maximum, width = expression(tokens), expression(tokens), expression(tokens)
-    name = tokens.take_any("name") if tokens.take("as") else ""
+    name = tokens.expect_kind("name") if tokens.take("as") else ""
 
     def run(r: Rendering) -> None:
         # This is one more than Django gives for exact ratios. Templates were written against LXD's result.
@@ -427,14 +427,14 @@ def _width_ratio(source: _Source, tokens: Tokens) -> Node:
     return run
 
 
-def _template_tag(source: _Source, tokens: Tokens) -> Node:
-    name = tokens.take_any("name")
+def _template_tag(source: _Parser, tokens: Tokens) -> Node:
+    name = tokens.expect_kind("name")
     if name not in _LITERALS:
         raise TemplateError(f"templatetag {name!r} is not known")
     return _text(_LITERALS[name])
 
 
-_TAGS: Mapping[str, Callable[[_Source, Tokens], Node]] = {
+_TAGS: Mapping[str, Callable[[_Parser, Tokens], Node]] = {
     "autoescape": _autoescape,
     "block": _block,
     "comment": _comment,

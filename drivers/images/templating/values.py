@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-LARGEST = 1 << 20
+MAX_LENGTH = 1 << 20
 """Maximum characters in the output and in any intermediate value."""
-_STEPS = 100_000
+_MAX_STEPS = 100_000
 """Step budget, which bounds nested loops. A step is one tag, one variable, 1000 characters or 10 elements."""
 _INTEGERS = range(-(2**63), 2**63)
 _DECIMAL = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
@@ -54,9 +54,9 @@ def at_line(line: int) -> Iterator[None]:
         raise TemplateError(str(error), line) from None
 
 
-def check_time(end: float) -> None:
-    """Raise `TemplateError` if `time.thread_time` has passed the deadline `end`."""
-    if time.thread_time() > end:
+def check_time(deadline: float) -> None:
+    """Raise `TemplateError` if `time.thread_time` has passed the deadline `deadline`."""
+    if time.thread_time() > deadline:
         raise TemplateError("the container's templates exceeded the CPU time limit")
 
 
@@ -67,13 +67,13 @@ class Rendering:
         end: Deadline in terms of `time.thread_time`.
     """
 
-    def __init__(self, variables: Mapping[str, Any], end: float) -> None:
+    def __init__(self, variables: Mapping[str, Any], deadline: float) -> None:
         self.scope: ChainMap[str, Any] = ChainMap({}, dict(variables))
         self.autoescape = False
         self._parts: list[str] = []
         self._size = 0
         self._steps = 0
-        self._end = end
+        self._deadline = deadline
 
     @property
     def text(self) -> str:
@@ -83,16 +83,16 @@ class Rendering:
     def write(self, text: str) -> None:
         """Append text to the output, enforcing the size limit."""
         self._size += len(text)
-        if self._size > LARGEST:
-            raise TemplateError(f"the output has more than {LARGEST} characters")
+        if self._size > MAX_LENGTH:
+            raise TemplateError(f"the output has more than {MAX_LENGTH} characters")
         self._parts.append(text)
 
     def step(self, value: Any = None) -> None:
         """Charge one step, plus the size of `value`, to the step budget, and check the deadline."""
         self._steps += 1 + _size(value) // 1000
-        if self._steps > _STEPS:
-            raise TemplateError(f"rendering takes more than {_STEPS} steps")
-        check_time(self._end)
+        if self._steps > _MAX_STEPS:
+            raise TemplateError(f"rendering takes more than {_MAX_STEPS} steps")
+        check_time(self._deadline)
 
     @contextmanager
     def inner(self, variables: dict[str, Any], parent: ChainMap[str, Any] | None = None) -> Iterator[None]:
@@ -125,16 +125,16 @@ def _size(value: Any) -> int:
     return 0
 
 
-def shown(value: Any) -> str:
+def to_string(value: Any) -> str:
     """Convert a template value to a string as Go prints it."""
     if value is None:
         return ""
     if isinstance(value, float):
         return f"{value:f}" if math.isfinite(value) else f"{value:+f}".replace("inf", "Inf").replace("+nan", "NaN")
     if isinstance(value, Mapping):
-        return "map[" + " ".join(f"{key}:{shown(value[key])}" for key in sorted(value)) + "]"
+        return "map[" + " ".join(f"{key}:{to_string(value[key])}" for key in sorted(value)) + "]"
     if isinstance(value, list):
-        return "[" + " ".join(map(shown, value)) + "]"
+        return "[" + " ".join(map(to_string, value)) + "]"
     return "" if callable(value) else str(value)
 
 
@@ -175,8 +175,8 @@ def to_bytes(text: str) -> bytes:
 
 def check_length(size: int) -> int:
     """Return `size`, or raise TemplateError if a value of that many characters would be too large."""
-    if size > LARGEST:
-        raise TemplateError(f"a value has more than {LARGEST} characters")
+    if size > MAX_LENGTH:
+        raise TemplateError(f"a value has more than {MAX_LENGTH} characters")
     return size
 
 

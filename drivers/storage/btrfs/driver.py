@@ -14,20 +14,28 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.config import filled, parse_size
+from lxdnode.drivers.config import parse_size, without_empty
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import disks, tree
-from lxdnode.drivers.storage.base import Capabilities, Driver, Sender, Still, Volume, close_pool, own_file
-from lxdnode.drivers.storage.btrfs import disk, nesting, places, quotas, subvolumes
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import backing_device, fsutil
+from lxdnode.drivers.storage.base import (
+    Capabilities,
+    Driver,
+    Freezer,
+    StreamingDriver,
+    Volume,
+    loop_file_path,
+    restrict_to_root,
+)
+from lxdnode.drivers.storage.btrfs import disk, nesting, quotas, staging, subvolumes
 from lxdnode.drivers.storage.dir.driver import Dir
-from lxdnode.drivers.undo import Undo
 
 logger = structlog.get_logger(__name__)
-_RECLAIM_LIMIT = 5.0
+_RECLAIM_TIMEOUT = 5.0
 """Seconds to wait for a deleted volume's space. The kernel keeps freeing it afterwards."""
 
 
-class Btrfs(Dir, Sender):
+class Btrfs(Dir, StreamingDriver):
     """The `btrfs` storage driver.
 
     `source` is a directory on btrfs, a loop file (the default) or a block device. A device is stored by its file system
@@ -40,7 +48,7 @@ class Btrfs(Dir, Sender):
 
     @cached_property
     def _file(self) -> Path:
-        return own_file(self._state, self.pool)
+        return loop_file_path(self._state, self.pool)
 
     @property
     def _uuid(self) -> str:
@@ -59,31 +67,37 @@ class Btrfs(Dir, Sender):
         if self._is_in_directory:
             return await self._create_in_directory()
         own, is_new = await self._make_file_system()
-        async with Undo() as undo:
+        async with Rollback() as undo:
             undo.add(f"remove the storage pool {self.pool}", own.delete if is_new else own.unmount)
             await own.mount()
             if any(own.mount_point.iterdir()):
                 raise DriverError(f"{own.source} contains volumes of another pool. Move it away first")
             if self._uuid:
-                await disk.leave_end(own.mount_point)
+                await disk.reserve_device_end(own.mount_point)
         return own.config
 
     async def _make_file_system(self) -> tuple["Btrfs", bool]:
-        """Create or find the pool's file system. Returns a driver with the final configuration, and whether it is new."""
+        """Create or find the pool's file system.
+
+        Returns a driver with the final configuration, and whether it is new.
+        """
         if self._uuid:
-            if not await disk.is_there(self._uuid):
+            if not await disk.exists(self._uuid):
                 raise DriverError('invalid "source" property')
             return self, False
         if self._is_on_device:
             if self.mount_point.is_mount():  # Mounted by a daemon that died before recording the pool.
-                return self._with(source=await disk.uuid_of(self.mount_point), size=""), False
+                return self._with_config(source=await disk.uuid_of(self.mount_point), size=""), False
             label = f"lxd-node:{self.pool}"
             if uuid := await disk.find(self.source, label):  # Likewise. `create` accepts it only if it is empty.
-                return self._with(source=uuid, size=""), False
-            return self._with(source=await disk.make_on_device(self.source, label), size=""), True
-        is_new, size = not self._file.exists(), self.config.get("size") or f"{disks.usual_size(self._state)}GiB"
-        await disk.make_file(self._file, parse_size(size), self.pool)
-        return self._with(source=str(self._file), size=size), is_new
+                return self._with_config(source=uuid, size=""), False
+            return self._with_config(source=await disk.create_on_device(self.source, label), size=""), True
+        is_new, size = (
+            not self._file.exists(),
+            self.config.get("size") or f"{backing_device.default_size_gib(self._state)}GiB",
+        )
+        await disk.create_in_file(self._file, parse_size(size), self.pool)
+        return self._with_config(source=str(self._file), size=size), is_new
 
     async def _create_in_directory(self) -> dict[str, str]:
         """Create the pool in a directory. An existing empty directory is replaced by a subvolume, which can be listed
@@ -92,14 +106,14 @@ class Btrfs(Dir, Sender):
         self._check_source()
         if await disk.uuid_of(self.source):
             raise DriverError(f'The source "{self.source}" is the root of a file system. Specify a directory inside it')
-        async with Undo() as undo:
+        async with Rollback() as undo:
             if self.source.is_dir() and not subvolumes.is_subvolume(self.source) and not any(self.source.iterdir()):
                 undo.add(f"recreate {self.source}", self.source.mkdir)
                 self.source.rmdir()
             return await super().create()
 
-    def _with(self, **config: str) -> "Btrfs":
-        return Btrfs(self._state, self.pool, filled({**self.config, **config}))
+    def _with_config(self, **config: str) -> "Btrfs":
+        return Btrfs(self._state, self.pool, without_empty({**self.config, **config}))
 
     async def delete(self) -> None:
         if self._is_in_directory:
@@ -126,13 +140,13 @@ class Btrfs(Dir, Sender):
             await run("mount", "-t", "btrfs", "-o", options, f"UUID={self._uuid}", self.mount_point)
         else:
             await run("mount", "-t", "btrfs", "-o", f"loop,{options}", self._file, self.mount_point)
-            await disks.bypass_cache(self._file)
-        close_pool(self.mount_point)
+            await backing_device.enable_direct_io(self._file)
+        restrict_to_root(self.mount_point)
 
     async def grow(self) -> None:
         if self.source == self._file:
             spread = partial(run, "btrfs", "filesystem", "resize", "max", self.mount_point)
-            await disks.grow(self._file, self.config.get("size", ""), spread)
+            await backing_device.grow(self._file, self.config.get("size", ""), spread)
 
     @property
     def is_mounted(self) -> bool:
@@ -162,18 +176,18 @@ class Btrfs(Dir, Sender):
             await super()._remove(path)
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Still | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
     ) -> Path:
-        if origin is None or origin.mount_point == self.mount_point or self._is_beside(origin):
+        if origin is None or origin.mount_point == self.mount_point or self._shares_file_system(origin):
             async with still() if still else nullcontext():
-                if await self._snapshot((origin or self).path(source), await self._make_way(target)):
+                if await self._snapshot((origin or self).path(source), await self._prepare_path(target)):
                     return self.path(target)
         return await super().copy_volume(source, target, origin=origin, still=still)
 
     async def _snapshot(self, source: Path, target: Path) -> bool:
         """Snapshot a subvolume including nested ones, and return whether that was possible."""
         return await trio.to_thread.run_sync(
-            lambda: subvolumes.is_subvolume(source) and _snapshot_counted(source, target)
+            lambda: subvolumes.is_subvolume(source) and _snapshot_and_resume_quotas(source, target)
         )
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
@@ -187,30 +201,30 @@ class Btrfs(Dir, Sender):
         await self._remove(before)
         await trio.to_thread.run_sync(_replace, path, fresh, before)
         await self._remove(before)
-        await tree.sync_names(path.parent)
+        await fsutil.sync_directories(path.parent)
 
-    def _is_beside(self, other: Driver) -> bool:
+    def _shares_file_system(self, other: Driver) -> bool:
         """Return whether another pool is on the same btrfs file system."""
         own = subvolumes.file_system(self.mount_point)
         return isinstance(other, Btrfs) and subvolumes.file_system(other.mount_point) == own
 
-    def _gains_by_streams(self, origin: Driver) -> bool:
+    def _prefers_streams(self, origin: Driver) -> bool:
         """Prefer streams only between file systems. Within one, a snapshot shares its data with the original."""
-        return origin.mount_point != self.mount_point and not self._is_beside(origin)
+        return origin.mount_point != self.mount_point and not self._shares_file_system(origin)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        async with places.made(self) as place, aclosing(place.send(volumes)) as blocks:
+        async with staging.staging_area(self) as place, aclosing(place.send(volumes)) as blocks:
             async for block in blocks:
                 yield block
 
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        async with places.made(self) as place:
+        async with staging.staging_area(self) as place:
             await place.receive(volumes, chunks)
 
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)
 
-    async def breakdown(self) -> str:
+    async def describe_failure(self) -> str:
         if self._is_in_directory or "ro" in self.config.get("btrfs.mount_options", "").split(","):
             return ""
         if not (await trio.to_thread.run_sync(os.statvfs, self.mount_point)).f_flag & os.ST_RDONLY:
@@ -221,7 +235,7 @@ class Btrfs(Dir, Sender):
             "daemon again, or reboot the host"
         )
 
-    async def keep_limits(self) -> None:
+    async def reenable_quotas(self) -> None:
         await trio.to_thread.run_sync(quotas.resume, self.mount_point)
 
     async def usage(self, volume: Volume) -> int | None:
@@ -235,7 +249,7 @@ def _replace(path: Path, fresh: Path, before: Path) -> None:
     subvolumes.rename(fresh, path)
 
 
-def _snapshot_counted(source: Path, target: Path) -> bool:
+def _snapshot_and_resume_quotas(source: Path, target: Path) -> bool:
     """Take a snapshot and resume quota accounting, in one thread so that cancellation cannot separate them.
 
     A snapshot that was rolled back also stops the accounting.
@@ -244,7 +258,7 @@ def _snapshot_counted(source: Path, target: Path) -> bool:
         return nesting.snapshot(source, target)
     finally:
         try:
-            quotas.count_on(source)
+            quotas.rescan_after_snapshot(source)
         except DriverError as error:  # The snapshot is still complete.
             logger.error("failed to resume btrfs quota accounting", error=str(error))
 
@@ -261,6 +275,6 @@ async def _reclaim(path: Path) -> None:
     Otherwise it starts up to 30 seconds later, and a full file system stays unwritable until then.
     """
     await trio.to_thread.run_sync(subvolumes.sync, path)
-    with trio.move_on_after(_RECLAIM_LIMIT):
+    with trio.move_on_after(_RECLAIM_TIMEOUT):
         await run("btrfs", "subvolume", "sync", "-s", "1", path)
     await trio.to_thread.run_sync(subvolumes.sync, path)

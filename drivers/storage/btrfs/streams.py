@@ -12,24 +12,24 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers import command, jail
+from lxdnode.drivers import command, sandbox
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import stream
+from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
-from lxdnode.drivers.storage.btrfs.nesting import Inner, Layout
+from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
 _UNPACK = 'ulimit -v "$2" && tar --no-unquote -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
-_ANNOUNCEMENT, _MARK = struct.Struct("<13sI"), b"inner-volumes"
+_LAYOUT_HEADER, _LAYOUT_MARKER = struct.Struct("<13sI"), b"inner-volumes"
 """Header of the nested subvolume layout: a marker and its length. It has the same size as a btrfs stream header."""
 _IOCTLS = (0x5000940E, 0x50009417, 0x80089419, 0x4008941A, 0xC0C89425, 0xD0009411, 0xD0009412)
 """ioctls that `btrfs receive` needs: SUBVOL_CREATE, SNAP_CREATE_V2, SUBVOL_GETFLAGS, SUBVOL_SETFLAGS,
 SET_RECEIVED_SUBVOL, and TREE_SEARCH and INO_LOOKUP to find a parent.
 """
-_MEMORY = 512 << 10
+_MEMORY_LIMIT_KIB = 512 << 10
 """Memory limit in KiB per process. A stream command can demand a buffer of up to 4 GiB."""
-_PATIENCE, _PACE = 600.0, 256 << 10
+_BASE_TIMEOUT, _MIN_BYTES_PER_SECOND = 600.0, 256 << 10
 """Base timeout in seconds, and tarball bytes per extra second. A stream can make `btrfs receive` hang on a FIFO."""
 
 
@@ -39,44 +39,44 @@ async def send(path: Path, base: Path | None) -> AsyncGenerator[bytes, None]:
     Raises:
         DriverError: Sending failed, possibly after some blocks were yielded.
     """
-    async with command.running(*_sending(path, base), name=f"sending {path}", stdout=subprocess.PIPE) as process:
-        async for block in stream.blocks(process):
+    async with command.running(*_send_command(path, base), name=f"sending {path}", stdout=subprocess.PIPE) as process:
+        async for block in tar_transfer.blocks(process):
             yield bytes(block)
 
 
 async def save(path: Path, base: Path | None, file: Path) -> None:
     """Write the send stream of a read-only subvolume to a new file."""
-    await command.run(*_sending(path, base), "-f", file)
+    await command.run(*_send_command(path, base), "-f", file)
 
 
-def _sending(path: Path, base: Path | None) -> list[str | Path]:
+def _send_command(path: Path, base: Path | None) -> list[str | Path]:
     return ["btrfs", "send", "--quiet", *(("-p", base) if base else ()), path]
 
 
-def announce(layout: Layout) -> bytes:
+def encode_layout(layout: Layout) -> bytes:
     """Encode the nested subvolume layout that precedes the streams of a transfer."""
     text = json.dumps(layout).encode()
-    return _ANNOUNCEMENT.pack(_MARK, len(text)) + text
+    return _LAYOUT_HEADER.pack(_LAYOUT_MARKER, len(text)) + text
 
 
-async def receive(chunks: AsyncIterator[bytes], place: Path, folder: str, count: int) -> tuple[list[Path], Layout]:
+async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, count: int) -> tuple[list[Path], Layout]:
     """Receive the concatenated streams of `count` volumes from a trusted host.
 
     Returns:
-        The subvolumes' paths relative to `place`, numbered from 0, and the announced layout of nested subvolumes.
+        The subvolumes' paths relative to `staging`, numbered from 0, and the announced layout of nested subvolumes.
     """
-    first, layout = await _read(chunks, b"", _ANNOUNCEMENT.size), []
-    if first.startswith(_MARK):
-        end = _ANNOUNCEMENT.size + int.from_bytes(first[len(_MARK) : _ANNOUNCEMENT.size], "little")
+    first, layout = await _read(chunks, b"", _LAYOUT_HEADER.size), []
+    if first.startswith(_LAYOUT_MARKER):
+        end = _LAYOUT_HEADER.size + int.from_bytes(first[len(_LAYOUT_MARKER) : _LAYOUT_HEADER.size], "little")
         first = await _read(chunks, first, end)
         if len(first) < end:
             raise DriverError("The stream ended before its list of nested subvolumes was complete")
-        layout = [[Inner(*one) for one in inner] for inner in json.loads(first[_ANNOUNCEMENT.size : end])]
+        layout = [[NestedSubvolume(*one) for one in inner] for inner in json.loads(first[_LAYOUT_HEADER.size : end])]
         first = first[end:]
-    async with aclosing(stream.joined(first, chunks)) as whole:
-        await take(whole, place, folder)
-    paths = [Path(folder, str(number)) for number in range(count)]
-    if not await trio.to_thread.run_sync(lambda: all(_is_whole(place / path) for path in paths)):
+    async with aclosing(tar_transfer.prepend(first, chunks)) as whole:
+        await receive_one(whole, staging, directory)
+    paths = [Path(directory, str(number)) for number in range(count)]
+    if not await trio.to_thread.run_sync(lambda: all(_is_leaf_subvolume(staging / path) for path in paths)):
         raise DriverError("The received stream does not contain the requested volumes")
     return paths, layout
 
@@ -88,32 +88,32 @@ async def _read(chunks: AsyncIterator[bytes], read: bytes, size: int) -> bytes:
     return read
 
 
-async def take(chunks: AsyncIterator[bytes], place: Path, folder: str) -> None:
-    """Receive one stream into a new directory of the staging subvolume `place`.
+async def receive_one(chunks: AsyncIterator[bytes], staging: Path, directory: str) -> None:
+    """Receive one stream into a new directory of the staging subvolume `staging`.
 
     The stream may be incremental to ones received earlier. Call `find` after the last stream.
     """
-    await trio.Path(place / folder).mkdir()
+    await trio.Path(staging / directory).mkdir()
     command.require("btrfs")
-    words = ("bash", "-c", _RECEIVE, str(_MEMORY), folder)
-    async with jail.running(
-        *words, name=f"receiving {place}", writes={"/place": place}, stdin=subprocess.PIPE, ioctls=_IOCTLS
+    argv = ("bash", "-c", _RECEIVE, str(_MEMORY_LIMIT_KIB), directory)
+    async with sandbox.running(
+        *argv, name=f"receiving {staging}", writes={"/place": staging}, stdin=subprocess.PIPE, ioctls=_IOCTLS
     ) as process:
-        await stream.feed(process, chunks)
+        await tar_transfer.feed(process, chunks)
 
 
-async def unpack(archive: Path, members: Sequence[str], place: Path) -> list[Path]:
-    """Receive the streams in an uncompressed tarball into the empty subvolume `place`, and return their paths in it.
+async def unpack(archive: Path, members: Sequence[str], staging: Path) -> list[Path]:
+    """Receive the streams in an uncompressed tarball into the empty subvolume `staging`, and return their paths in it.
 
     Each stream may be incremental to earlier ones.
     """
     for number, member in enumerate(members):
-        await _unpack(archive, member, place, str(number))
-    return await find(place, members)
+        await _unpack(archive, member, staging, str(number))
+    return await find(staging, members)
 
 
-async def find(place: Path, names: Sequence[str]) -> list[Path]:
-    """Validate the received subvolumes and return their paths relative to `place`.
+async def find(staging: Path, names: Sequence[str]) -> list[Path]:
+    """Validate the received subvolumes and return their paths relative to `staging`.
 
     Call this only after the last stream, because a stream can replace earlier results with symlinks.
 
@@ -123,32 +123,32 @@ async def find(place: Path, names: Sequence[str]) -> list[Path]:
     Raises:
         DriverError: A stream did not produce exactly one subvolume.
     """
-    return [await trio.to_thread.run_sync(_find, place / str(number), name) for number, name in enumerate(names)]
+    return [await trio.to_thread.run_sync(_find, staging / str(number), name) for number, name in enumerate(names)]
 
 
-async def _unpack(archive: Path, member: str, place: Path, folder: str) -> None:
-    await trio.Path(place / folder).mkdir()
+async def _unpack(archive: Path, member: str, staging: Path, directory: str) -> None:
+    await trio.Path(staging / directory).mkdir()
     command.require("btrfs")
-    words = ("bash", "-o", "pipefail", "-c", _UNPACK, member, folder, str(_MEMORY))
+    argv = ("bash", "-o", "pipefail", "-c", _UNPACK, member, directory, str(_MEMORY_LIMIT_KIB))
     name = f"receiving {member}"
-    limit = _PATIENCE + (await trio.Path(archive).stat()).st_size / _PACE
+    limit = _BASE_TIMEOUT + (await trio.Path(archive).stat()).st_size / _MIN_BYTES_PER_SECOND
     try:
         with trio.fail_after(limit):
-            async with jail.running(
-                *words, name=name, reads={"/archive": archive}, writes={"/place": place}, ioctls=_IOCTLS
+            async with sandbox.running(
+                *argv, name=name, reads={"/archive": archive}, writes={"/place": staging}, ioctls=_IOCTLS
             ):
                 pass
     except trio.TooSlowError:
         raise DriverError(f"{name} took more than {limit:.0f} seconds and was killed") from None
 
 
-def _find(folder: Path, member: str) -> Path:
+def _find(directory: Path, member: str) -> Path:
     """Return the only subvolume in a directory, relative to the directory's parent."""
-    found = list(folder.iterdir()) if is_directory(folder) else []
-    if len(found) != 1 or not _is_whole(found[0]):
+    found = list(directory.iterdir()) if is_directory(directory) else []
+    if len(found) != 1 or not _is_leaf_subvolume(found[0]):
         raise DriverError(f"{member} does not contain exactly one subvolume")
-    return found[0].relative_to(folder.parent)
+    return found[0].relative_to(directory.parent)
 
 
-def _is_whole(path: Path) -> bool:
-    return subvolumes.is_subvolume(path) and not subvolumes.has_others(path)
+def _is_leaf_subvolume(path: Path) -> bool:
+    return subvolumes.is_subvolume(path) and not subvolumes.has_nested(path)

@@ -17,15 +17,15 @@ from typing import NamedTuple
 from uuid import UUID
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import inode_flags
+from lxdnode.drivers.linux import inode_flags
 from lxdnode.drivers.storage.base import is_directory
 
 _CREATE, _DESTROY, _SNAPSHOT, _SET_FLAGS = 0x5000940E, 0x5000940F, 0x50009417, 0x4008941A
 _SYNC, _GET_FLAGS = 0x9408, 0x80089419
-_LOOK_UP, _WAY = 0xD0009412, struct.Struct("QQ4080s")
+_LOOK_UP, _INO_LOOKUP_ARGS = 0xD0009412, struct.Struct("QQ4080s")
 _READ_ONLY = 1 << 1
-_BY_NAME = struct.Struct("q4088s")
-_OF_ANOTHER = struct.Struct("qQQ32s4040s")
+_VOL_ARGS = struct.Struct("q4088s")
+_VOL_ARGS_V2 = struct.Struct("qQQ32s4040s")
 
 _CHILDREN, _DESCRIBE = 0xD000943D, 0x81F8943C
 _CHILD = struct.Struct("QQ")
@@ -34,15 +34,15 @@ _DESCRIPTION = struct.Struct("Q256sQQ")
 """A subvolume's ID, name, parent subvolume ID and parent directory inode."""
 _IDENTITY = struct.Struct("Q288x16s16s16sQ")
 _SET_RECEIVED, _RECEIVED = 0xC0C89425, struct.Struct("16sQ176x")
-_DESCRIBE_ALL, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
+_FS_INFO, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
 _HANDLE = struct.Struct("=IiQQI")
 _HANDLE_SIZE, _HANDLE_TYPE = 20, 0x4D
 _SEARCH, _INODE, _ANY = 0xD0009411, 1, 2**64 - 1
-_QUESTION = struct.Struct("7Q3I4028x")
+_SEARCH_KEY = struct.Struct("7Q3I4028x")
 """Tree search key: subvolume; minimum and maximum inode, offset, transaction and item type; number of items."""
 _GENERATION = struct.Struct("<136xI")
-_TOP = 256
+_TOP_INODE = 256
 """Inode number of every subvolume's top directory."""
 _libc = ctypes.CDLL(None, use_errno=True)
 _STATX, _NO_LINK, _BIRTH = struct.Struct("80xqI164x"), 0x100, 0x800
@@ -67,14 +67,14 @@ class Identity(NamedTuple):
 
 def identify(path: Path) -> Identity:
     """Return the IDs of the subvolume that contains a directory."""
-    with failing(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
         return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
 
 
 def file_system(path: Path) -> str:
     """Return the UUID of the btrfs file system that contains a directory."""
-    with failing(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
-        [found] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _DESCRIBE_ALL, bytes(_FILE_SYSTEM.size)))
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
+        [found] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _FS_INFO, bytes(_FILE_SYSTEM.size)))
     return str(UUID(bytes=found))
 
 
@@ -89,49 +89,49 @@ def is_in_btrfs(path: Path) -> bool:
 
 def is_subvolume(path: Path) -> bool:
     """Return whether a directory on btrfs is the top of a subvolume."""
-    return is_directory(path) and path.stat().st_ino == _TOP
+    return is_directory(path) and path.stat().st_ino == _TOP_INODE
 
 
-def born(path: Path) -> tuple[int, int]:
+def birth_time(path: Path) -> tuple[int, int]:
     """Return the birth time of a subvolume's top directory as (seconds, nanoseconds).
 
     It is the same for all snapshots that descend from one subvolume.
     """
-    answer = ctypes.create_string_buffer(_STATX.size)
-    with failing(f"Failed to read btrfs subvolume {path}"):
-        if _libc.statx(-1, os.fsencode(path.absolute()), _NO_LINK, _BIRTH, answer):
+    buffer = ctypes.create_string_buffer(_STATX.size)
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"):
+        if _libc.statx(-1, os.fsencode(path.absolute()), _NO_LINK, _BIRTH, buffer):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    seconds, nanoseconds = _STATX.unpack(answer)
+    seconds, nanoseconds = _STATX.unpack(buffer)
     return seconds, nanoseconds
 
 
-def has_others(path: Path) -> bool:
+def has_nested(path: Path) -> bool:
     """Return whether a subvolume contains nested subvolumes, which container root may have created."""
-    with failing(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
         return next(_children(descriptor), None) is not None
 
 
 def create(path: Path) -> None:
     """Create an empty btrfs subvolume."""
-    with failing(f"Failed to create btrfs subvolume {path}"), opened(path.parent) as parent:
-        _change(parent, _CREATE, _BY_NAME.pack(0, os.fsencode(path.name)))
+    with wrap_errors(f"Failed to create btrfs subvolume {path}"), opened(path.parent) as parent:
+        _ioctl(parent, _CREATE, _VOL_ARGS.pack(0, os.fsencode(path.name)))
 
 
 def snapshot(source: Path, target: Path) -> None:
     """Snapshot a btrfs subvolume, without its nested subvolumes."""
-    said = failing(f"Failed to create btrfs subvolume {target}")
-    with said, opened(source) as descriptor, opened(target.parent) as parent:
+    errors = wrap_errors(f"Failed to create btrfs subvolume {target}")
+    with errors, opened(source) as descriptor, opened(target.parent) as parent:
         snapshot_at(descriptor, parent, target.name)
 
 
 def snapshot_at(subvolume: int, directory: int, name: str) -> None:
     """Snapshot an open subvolume into an open directory."""
-    _change(directory, _SNAPSHOT, _OF_ANOTHER.pack(subvolume, 0, 0, b"", os.fsencode(name)))
+    _ioctl(directory, _SNAPSHOT, _VOL_ARGS_V2.pack(subvolume, 0, 0, b"", os.fsencode(name)))
 
 
-def seal(path: Path) -> None:
+def make_read_only(path: Path) -> None:
     """Make the btrfs subvolume at a path read-only."""
-    with failing(f"Failed to make btrfs subvolume {path} read-only"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to make btrfs subvolume {path} read-only"), opened(path) as descriptor:
         set_read_only(descriptor, True)
 
 
@@ -139,52 +139,52 @@ def mark_received(path: Path) -> None:
     """Mark a sent read-only subvolume as received, because `btrfs receive` accepts only those as parents."""
     own = identify(path)
     if not any(own.received):
-        with failing(f"Failed to mark btrfs subvolume {path} as received"), opened(path) as descriptor:
+        with wrap_errors(f"Failed to mark btrfs subvolume {path} as received"), opened(path) as descriptor:
             set_read_only(descriptor, False)
             fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(own.uuid, own.changed))
-        seal(path)
+        make_read_only(path)
 
 
 def rename(path: Path, new: Path) -> None:
     """Rename a subvolume, or a directory of subvolumes, even if it is immutable."""
-    with failing(f"Failed to rename {path}"), inode_flags.suspended(path):
+    with wrap_errors(f"Failed to rename {path}"), inode_flags.suspended(path):
         path.rename(new)
 
 
 def sync(path: Path) -> None:
     """Flush the btrfs file system that contains a path to disk."""
-    with failing(f"Failed to sync btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to sync btrfs subvolume {path}"), opened(path) as descriptor:
         fcntl.ioctl(descriptor, _SYNC)
 
 
 def delete(path: Path) -> None:
     """Delete a btrfs subvolume and all subvolumes nested in it."""
     delete_below(path)
-    with failing(f"Failed to delete btrfs subvolume {path}"), opened(path.parent) as parent:
+    with wrap_errors(f"Failed to delete btrfs subvolume {path}"), opened(path.parent) as parent:
         inode_flags.clear(path)
-        _change(parent, _DESTROY, _BY_NAME.pack(0, os.fsencode(path.name)))
+        _ioctl(parent, _DESTROY, _VOL_ARGS.pack(0, os.fsencode(path.name)))
 
 
 def delete_below(path: Path) -> None:
     """Delete all subvolumes under a directory, at any depth. Does nothing on other file systems."""
-    with failing(f"Failed to delete the btrfs subvolumes in {path}"), opened(path) as top:
-        found = list(inside(top))
+    with wrap_errors(f"Failed to delete the btrfs subvolumes in {path}"), opened(path) as top:
+        found = list(nested_ids(top))
         _make_writable(top, found)
         for number in reversed(found):
-            with by_number(top, number) as subvolume:
+            with open_by_id(top, number) as subvolume:
                 _number, name, above, directory = _describe(subvolume)
                 inode_flags.clear(".", subvolume)
-            with by_number(top, above, directory) as place, inode_flags.suspended(".", place):
-                _change(place, _DESTROY, _BY_NAME.pack(0, name))
+            with open_by_id(top, above, directory) as place, inode_flags.suspended(".", place):
+                _ioctl(place, _DESTROY, _VOL_ARGS.pack(0, name))
 
 
 def _make_writable(top: int, found: list[int]) -> None:
     """Make subvolumes writable, since nothing can be deleted from a read-only one."""
-    if os.fstat(top).st_ino == _TOP:
+    if os.fstat(top).st_ino == _TOP_INODE:
         with suppress(OSError):  # Other file systems use this inode number too.
             set_read_only(top, False)
     for number in found:
-        with by_number(top, number) as subvolume:
+        with open_by_id(top, number) as subvolume:
             set_read_only(subvolume, False)
 
 
@@ -201,30 +201,32 @@ def set_read_only(subvolume: int, value: bool) -> None:
 def locate(subvolume: int) -> tuple[int, str]:
     """Return the ID of an open subvolume's parent subvolume, and its path there. Fails for very long paths."""
     _number, name, above, directory = _describe(subvolume)
-    answer = bytearray(_WAY.pack(above, directory, b""))
-    fcntl.ioctl(subvolume, _LOOK_UP, answer)
-    return above, os.fsdecode(_WAY.unpack(answer)[2].split(b"\0")[0] + name)
+    buffer = bytearray(_INO_LOOKUP_ARGS.pack(above, directory, b""))
+    fcntl.ioctl(subvolume, _LOOK_UP, buffer)
+    return above, os.fsdecode(_INO_LOOKUP_ARGS.unpack(buffer)[2].split(b"\0")[0] + name)
 
 
-def inside(top: int) -> Iterator[int]:
+def nested_ids(top: int) -> Iterator[int]:
     """Yield the IDs of all subvolumes under an open directory, parents first. Empty on other file systems."""
     try:
-        found = _below(top)
+        found = _direct_children(top)
     except OSError as error:
         if error.errno == errno.ENOTTY:
             return
         raise
     for number in found:
         yield number
-        with by_number(top, number) as subvolume:
+        with open_by_id(top, number) as subvolume:
             found += [child for child, _directory in _children(subvolume)]
 
 
-def _below(top: int) -> list[int]:
+def _direct_children(top: int) -> list[int]:
     """Return the IDs of the subvolumes under an open directory, excluding those nested in them."""
     own, inode = _describe(top)[0], os.fstat(top).st_ino
-    known = {_TOP: False, inode: True}
-    return [child for child, directory in _children(top) if inode == _TOP or _is_below(top, own, directory, known)]
+    known = {_TOP_INODE: False, inode: True}
+    return [
+        child for child, directory in _children(top) if inode == _TOP_INODE or _is_below(top, own, directory, known)
+    ]
 
 
 def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) -> bool:
@@ -232,38 +234,38 @@ def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) 
     way = []
     while directory not in known:
         way.append(directory)
-        with by_number(top, subvolume, directory) as descriptor:
-            directory = _above(descriptor)
+        with open_by_id(top, subvolume, directory) as descriptor:
+            directory = _parent_inode(descriptor)
     known.update(dict.fromkeys(way, known[directory]))
     return known[directory]
 
 
-def _above(directory: int) -> int:
+def _parent_inode(directory: int) -> int:
     """Return the inode number of a directory's parent, or that of the subvolume's top at a mount boundary."""
     try:
         above = os.stat("..", dir_fd=directory)
     except FileNotFoundError:  # The parent is outside the mount.
-        return _TOP
-    return above.st_ino if above.st_dev == os.fstat(directory).st_dev else _TOP
+        return _TOP_INODE
+    return above.st_ino if above.st_dev == os.fstat(directory).st_dev else _TOP_INODE
 
 
 def _children(descriptor: int) -> Iterator[tuple[int, int]]:
     """Yield (subvolume ID, parent directory inode) for each direct child of an open subvolume."""
     first, is_whole = 0, False
     while not is_whole:
-        answer = bytearray(_COUNT_AT + 8)
-        _CHILD.pack_into(answer, 0, first, 0)
-        is_whole = _ask_for_children(descriptor, answer)
-        for index in range(answer[_COUNT_AT]):
-            first, directory = _CHILD.unpack_from(answer, 8 + _CHILD.size * index)
+        buffer = bytearray(_COUNT_AT + 8)
+        _CHILD.pack_into(buffer, 0, first, 0)
+        is_whole = _read_children(descriptor, buffer)
+        for index in range(buffer[_COUNT_AT]):
+            first, directory = _CHILD.unpack_from(buffer, 8 + _CHILD.size * index)
             yield first, directory
         first += 1
 
 
-def _ask_for_children(descriptor: int, answer: bytearray) -> bool:
+def _read_children(descriptor: int, buffer: bytearray) -> bool:
     """Fill a buffer with child subvolume entries, and return whether all remaining ones fit."""
     try:
-        fcntl.ioctl(descriptor, _CHILDREN, answer)
+        fcntl.ioctl(descriptor, _CHILDREN, buffer)
     except OSError as error:
         if error.errno != errno.EOVERFLOW:
             raise
@@ -272,13 +274,13 @@ def _ask_for_children(descriptor: int, answer: bytearray) -> bool:
 
 
 def _describe(subvolume: int) -> tuple[int, bytes, int, int]:
-    answer = bytearray(_DESCRIPTION_SIZE)
-    fcntl.ioctl(subvolume, _DESCRIBE, answer)
-    number, name, above, directory = _DESCRIPTION.unpack_from(answer)
+    buffer = bytearray(_DESCRIPTION_SIZE)
+    fcntl.ioctl(subvolume, _DESCRIBE, buffer)
+    number, name, above, directory = _DESCRIPTION.unpack_from(buffer)
     return number, name.split(b"\0")[0], above, directory
 
 
-def _change(parent: int, request: int, arguments: bytes) -> None:
+def _ioctl(parent: int, request: int, arguments: bytes) -> None:
     fcntl.ioctl(parent, request, bytearray(arguments))  # `fcntl.ioctl` limits immutable buffers to 1024 bytes.
 
 
@@ -293,7 +295,7 @@ def opened(path: Path) -> Iterator[int]:
 
 
 @contextmanager
-def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterator[int]:
+def open_by_id(filesystem: int, subvolume: int, directory: int = _TOP_INODE) -> Iterator[int]:
     """Open a directory by subvolume ID and inode number, on the file system of the descriptor `filesystem`."""
     handle = _HANDLE.pack(
         _HANDLE_SIZE, _HANDLE_TYPE, directory, subvolume, _generation(filesystem, subvolume, directory)
@@ -309,16 +311,16 @@ def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterato
 
 def _generation(filesystem: int, subvolume: int, inode: int) -> int:
     """Return an inode's generation, which its file handle needs. 0 is a wildcard only from Linux 6.2 on."""
-    answer = bytearray(_QUESTION.pack(subvolume, inode, inode, 0, 0, 0, _ANY, _INODE, _INODE, 1))
-    fcntl.ioctl(filesystem, _SEARCH, answer)
-    return int(_GENERATION.unpack_from(answer)[0])
+    buffer = bytearray(_SEARCH_KEY.pack(subvolume, inode, inode, 0, 0, 0, _ANY, _INODE, _INODE, 1))
+    fcntl.ioctl(filesystem, _SEARCH, buffer)
+    return int(_GENERATION.unpack_from(buffer)[0])
 
 
 @contextmanager
-def failing(words: str) -> Iterator[None]:
-    """Convert an `OSError` into a `DriverError` whose message starts with `words`."""
+def wrap_errors(message: str) -> Iterator[None]:
+    """Convert an `OSError` into a `DriverError` whose message starts with `message`."""
     try:
         yield
     except OSError as error:
         reason = "it does not reside on a BTRFS filesystem" if error.errno == errno.ENOTTY else error.strerror
-        raise DriverError(f"{words}: {reason}") from None
+        raise DriverError(f"{message}: {reason}") from None

@@ -15,21 +15,21 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.command import patiently, run
+from lxdnode.drivers.command import retry_while_busy, run
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.ceph.access import NO_IMAGE, SILENT, Access
+from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, NO_IMAGE, CephCli
 
-_SYSTEM = Path("/sys/bus/rbd/devices")
+_SYS_RBD = Path("/sys/bus/rbd/devices")
 _BUSY = re.compile(r"Device or resource busy")
 _TAKEN = "already held"
-_LONGEST_NOTE = 255
+_MAX_LINK_NAME = 255
 _AN_HOUR, _A_YEAR = "3600", str(365 * 24 * 3600)
 """Blocklist durations in seconds. A client's pending writes can survive for as long as its host runs."""
 
 
 async def require() -> None:
     """Load the `rbd` kernel module if necessary, or raise `DriverError`."""
-    if not _is_able():
+    if not _has_rbd_module():
         try:
             await run("modprobe", "rbd")
         except DriverError:
@@ -38,21 +38,21 @@ async def require() -> None:
             ) from None
 
 
-def _is_able() -> bool:
-    return _SYSTEM.is_dir()
+def _has_rbd_module() -> bool:
+    return _SYS_RBD.is_dir()
 
 
 @dataclass(frozen=True)
-class Devices:
+class RbdDevices:
     """This member's mapped RBD devices, by image name. Methods raise `DriverError` on failure.
 
     Attributes:
-        notes: Directory of symlinks to this member's devices, since another member may run on the same host. After a
-            reboot, a symlink may point to another image or to nothing.
+        links_directory: Directory of symlinks to this member's devices, since another member may run on the same host.
+            After a reboot, a symlink may point to another image or to nothing.
     """
 
-    access: Access
-    notes: Path
+    access: CephCli
+    links_directory: Path
 
     async def open(self, name: str) -> Path:
         """Map and lock an RBD image, and return its device.
@@ -72,15 +72,15 @@ class Devices:
             with trio.CancelScope(shield=True):
                 await _unmap(device)
             raise
-        self.notes.mkdir(mode=0o700, parents=True, exist_ok=True)
-        link = self.notes / _note_of(name)
+        self.links_directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        link = self.links_directory / _link_name(name)
         link.unlink(missing_ok=True)
         link.symlink_to(device)
         return device
 
     def _own(self, name: str) -> Path | None:
         """Return the device through which this member has mapped an image, or None."""
-        link = self.notes / _note_of(name)
+        link = self.links_directory / _link_name(name)
         return next((device for device in self._mapped(name) if _is_link_to(link, device)), None)
 
     async def is_open(self, name: str) -> bool:
@@ -90,7 +90,7 @@ class Devices:
 
     async def close(self, name: str) -> None:
         """Unmap and unlock an image if it is mapped. Its file system must be unmounted."""
-        link = self.notes / _note_of(name)
+        link = self.links_directory / _link_name(name)
         own = [device for device in self._mapped(name) if _is_link_to(link, device) or _is_idle(device)]
         for device in own:
             client = _client(device)
@@ -100,24 +100,28 @@ class Devices:
 
     async def close_all(self) -> None:
         """Unmap and unlock all of this member's images."""
-        for name in self._noted():
+        for name in self._recorded():
             await self.close(name)
         with suppress(FileNotFoundError):
-            self.notes.rmdir()
+            self.links_directory.rmdir()
 
     def names(self) -> set[str]:
         """Return the images that are mapped on this host or were recorded as mapped by this member."""
-        return {*self._noted(), *self._on_host()}
+        return {*self._recorded(), *self._on_host()}
 
     def _on_host(self) -> Iterator[str]:
         return filter(None, (_image_of(entry, self.access.pool) for entry in _entries()))
 
-    def _noted(self) -> list[str]:
+    def _recorded(self) -> list[str]:
         """Return the images that this member has recorded as mapped. A long name whose device is gone appears as its
         hash.
         """
-        images = {_note_of(name): name for name in self._on_host()}
-        return [images.get(link.name, link.name) for link in self.notes.iterdir()] if self.notes.is_dir() else []
+        images = {_link_name(name): name for name in self._on_host()}
+        return (
+            [images.get(link.name, link.name) for link in self.links_directory.iterdir()]
+            if self.links_directory.is_dir()
+            else []
+        )
 
     def _mapped(self, name: str) -> list[Path]:
         """Return all devices of an image on this host, including those of other members."""
@@ -136,14 +140,14 @@ class Devices:
         Returns:
             True if a dead lock holder was blocklisted instead, and the call must be repeated.
         """
-        deadline = trio.current_time() + SILENT
-        while not await self._has_locked(name, client):
+        deadline = trio.current_time() + CLIENT_TIMEOUT
+        while not await self._try_lock(name, client):
             holders = await self._holders(name)
             if client in holders:
                 return False
             for holder, locker in holders.items():
                 is_own = _host(holder) == _host(client)  # This host, before a power loss.
-                if await self._is_there(name, holder):
+                if await self._is_watching(name, holder):
                     if not is_own or trio.current_time() > deadline:
                         raise DriverError(
                             f"{self.access.image(name)} is in use on the host {_host(holder)}, or was within "
@@ -156,7 +160,7 @@ class Devices:
                     return True
         return False
 
-    async def _has_locked(self, name: str, client: str) -> bool:
+    async def _try_lock(self, name: str, client: str) -> bool:
         try:
             await self.access.rbd("lock", "add", self.access.image(name), client)
         except DriverError as error:
@@ -175,7 +179,7 @@ class Devices:
             raise
         return {lock["id"]: lock["locker"] for lock in found}
 
-    async def _is_there(self, name: str, client: str) -> bool:
+    async def _is_watching(self, name: str, client: str) -> bool:
         """Return whether a client is still a watcher of an image."""
         found = await self.access.rbd_json("status", self.access.image(name))
         return any(watcher["address"] == client for watcher in found["watchers"])
@@ -189,17 +193,19 @@ class Devices:
         await self.access.rbd("lock", "rm", self.access.image(name), client, locker)
 
 
-def _note_of(name: str) -> str:
+def _link_name(name: str) -> str:
     """Return the symlink name for an image: its name, or a hash if that is too long for a file name."""
-    return name if len(name) <= _LONGEST_NOTE else sha256(name.encode()).hexdigest()
+    return name if len(name) <= _MAX_LINK_NAME else sha256(name.encode()).hexdigest()
 
 
 async def _unmap(device: Path) -> None:
-    await patiently(lambda: run("rbd", "device", "unmap", "--options", "noudev", device, name=f"unmap {device}"), _BUSY)
+    await retry_while_busy(
+        lambda: run("rbd", "device", "unmap", "--options", "noudev", device, name=f"unmap {device}"), _BUSY
+    )
 
 
 def _entries() -> Iterator[Path]:
-    return _SYSTEM.iterdir() if _is_able() else iter(())
+    return _SYS_RBD.iterdir() if _has_rbd_module() else iter(())
 
 
 def _image_of(entry: Path, pool: str) -> str:
@@ -212,7 +218,7 @@ def _image_of(entry: Path, pool: str) -> str:
 
 def _client(device: Path) -> str:
     """Return the address of a device's kernel client, as ADDRESS:PORT/NONCE."""
-    return _read(_SYSTEM / device.name.removeprefix("rbd"), "client_addr")
+    return _read(_SYS_RBD / device.name.removeprefix("rbd"), "client_addr")
 
 
 def _read(entry: Path, name: str) -> str:

@@ -11,25 +11,25 @@ from urllib.parse import quote, unquote
 import structlog
 import trio
 
-from lxdnode.drivers.config import filled, is_false, is_true, parse_size
+from lxdnode.drivers.config import is_false, is_true, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import FILES, Capabilities, Driver, Kind, Resources, Sender, Still, Volume
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.base import FILES, Capabilities, Driver, Freezer, Kind, Resources, StreamingDriver, Volume
+from lxdnode.drivers.storage.base_block import BlockDriver
 from lxdnode.drivers.storage.ceph import devices, streams
-from lxdnode.drivers.storage.ceph.access import Access
-from lxdnode.drivers.storage.ceph.devices import Devices
-from lxdnode.drivers.storage.ceph.images import Images
-from lxdnode.drivers.storage.ceph.place import PRISTINE, Place
-from lxdnode.drivers.storage.formatted import Formatted
-from lxdnode.drivers.storage.tree import sync
-from lxdnode.drivers.undo import Undo
+from lxdnode.drivers.storage.ceph.cli import CephCli
+from lxdnode.drivers.storage.ceph.devices import RbdDevices
+from lxdnode.drivers.storage.ceph.images import RbdImages
+from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
+from lxdnode.drivers.storage.fsutil import sync
 
 logger = structlog.get_logger(__name__)
 _KIND, _OPTIONS = "block.filesystem", "block.mount_options"
 """Metadata keys stored with each RBD image."""
-_GRAIN = 1 << 20
+_SIZE_GRANULARITY = 1 << 20
 
 
-class Ceph(Formatted, Sender):
+class Ceph(BlockDriver, StreamingDriver):
     """The `ceph` storage driver. `source` is the name of the OSD pool."""
 
     name: ClassVar[str] = "ceph"
@@ -38,100 +38,100 @@ class Ceph(Formatted, Sender):
     capabilities = Capabilities(quotas=True, optimized_images=True)
 
     @property
-    def _access(self) -> Access:
+    def _cli(self) -> CephCli:
         pool = self.config.get("ceph.osd.pool_name") or self.config.get("source") or self.pool
-        return Access(self._setting("ceph.cluster_name"), self._setting("ceph.user.name"), pool)
+        return CephCli(self._setting("ceph.cluster_name"), self._setting("ceph.user.name"), pool)
 
     @property
-    def _images(self) -> Images:
-        return Images(self._access, self._host)
+    def _images(self) -> RbdImages:
+        return RbdImages(self._cli, self._member_id)
 
     @property
-    def _devices(self) -> Devices:
-        return Devices(self._access, self._state / FILES / f"{self.pool}.devices")
+    def _devices(self) -> RbdDevices:
+        return RbdDevices(self._cli, self._state / FILES / f"{self.pool}.devices")
 
     # The pool.
 
     async def create(self) -> dict[str, str]:
-        source, access = self.config.get("source"), self._access
+        source, access = self.config.get("source"), self._cli
         if source and source != access.pool:
             raise DriverError(
                 'The "source" and "ceph.osd.pool_name" property must not differ for CEPH OSD storage pools'
             )
         await devices.require()
         config = self.config
-        async with Undo() as undo:
+        async with Rollback() as undo:
             if PRISTINE not in config:
-                place = Place(access)
+                place = OsdPool(access)
                 reuses = is_true(self.config.get("ceph.osd.force_reuse"))
                 groups = str(parse_size(self._setting("ceph.osd.pg_num")))
-                found = await place.take(groups, f"{self._host}/{self.pool}", reuses=reuses)
+                found = await place.claim(groups, f"{self._member_id}/{self.pool}", force_reuse=reuses)
                 undo.add(f"release the OSD pool {access.pool}", place.release, {**config, **found})
                 config = {**config, "source": access.pool, "ceph.osd.pool_name": access.pool, **found}
-            own = Ceph(self._state, self.pool, filled(config))
+            own = Ceph(self._state, self.pool, without_empty(config))
             undo.add(f"unmount the storage pool {self.pool}", own.unmount)
             await own.mount()
         return own.config
 
     async def delete(self) -> None:
-        await self._take_down()
-        await Place(self._access).release(self.config)
+        await self._unmount_all()
+        await OsdPool(self._cli).release(self.config)
 
     async def resources(self) -> Resources:
-        return await self._access.resources()
+        return await self._cli.resources()
 
     async def _attach(self) -> None:
         await devices.require()
         await self._images.names()  # Fails if Ceph does not respond or the OSD pool is gone.
 
-    async def _take_down(self) -> None:
-        await super()._take_down()
+    async def _unmount_all(self) -> None:
+        await super()._unmount_all()
         await self._devices.close_all()
 
     async def _detach(self) -> None:
         """Do nothing: an OSD pool has no host resources to release."""
 
-    async def _tidy(self) -> None:
+    async def _delete_stale(self) -> None:
         try:
             for name in self._devices.names():
                 volume = _volume_of(name, self._suffix)
                 if volume and (volume.kind.is_snapshot or volume.kind is Kind.IMAGE):
                     await self._unmount(volume)
-            await self._images.tidy()
+            await self._images.delete_stale()
         except DriverError as error:
             logger.warning("failed to clean up after a previous daemon process", pool=self.pool, error=str(error))
 
     # Volumes.
 
-    async def _all(self) -> list[Volume]:
+    async def _list_volumes(self) -> list[Volume]:
         found = [_volume_of(name, self._suffix) for name in await self._images.names()]
         return [volume for volume in found if volume is not None]
 
     def _name(self, volume: Volume) -> str:
         return f"{volume.kind}_{quote(volume.name, safe='')}{self._suffix if volume.kind is Kind.IMAGE else ''}"
 
-    def place(self, volume: Volume) -> str:
-        return f"the RBD image {self._access.image(self._name(volume))}"
+    def location(self, volume: Volume) -> str:
+        return f"the RBD image {self._cli.image(self._name(volume))}"
 
     @property
     def _suffix(self) -> str:
         """Name suffix of this member's image volumes. Each member unpacks and deletes its own."""
-        return f"_{self._host}"
+        return f"_{self._member_id}"
 
     @property
-    def _host(self) -> str:
+    def _member_id(self) -> str:
         """An ID that distinguishes this member among all users of the Ceph cluster."""
         return sha256(f"{socket.gethostname()}:{self._state}".encode()).hexdigest()[:8]
 
-    async def _allot(self, volume: Volume, size: int, kind: str) -> None:
-        await self._images.make(self._name(volume), await self._rounded(size))
-        await self._images.set(self._name(volume), _KIND, kind)
+    async def _create_device(self, volume: Volume, size: int, kind: str) -> None:
+        await self._images.create(self._name(volume), await self._rounded(size))
+        await self._images.set_metadata(self._name(volume), _KIND, kind)
 
     async def _open(self, volume: Volume) -> Path:
         return await self._devices.open(self._name(volume))
 
     async def volumes(self) -> list[Volume]:
-        return [volume for volume in await self._all() if volume.kind is not Kind.IMAGE]
+        return [volume for volume in await self._list_volumes() if volume.kind is not Kind.IMAGE]
 
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
@@ -139,7 +139,7 @@ class Ceph(Formatted, Sender):
         is_here = self.path(volume).exists()
         try:
             if not is_here:
-                await self.make_ready(volume)
+                await self.activate(volume)
             async with super().mounted(volume) as path:
                 yield path
         finally:
@@ -147,30 +147,30 @@ class Ceph(Formatted, Sender):
                 with trio.CancelScope(shield=True):
                     await self.release(volume)
 
-    async def has_lost(self, volume: Volume) -> bool:
+    async def is_taken_over(self, volume: Volume) -> bool:
         return not await self._devices.is_open(self._name(volume))
 
     async def _is_usable(self, volume: Volume) -> bool:
-        return await super()._is_usable(volume) and not await self.has_lost(volume)
+        return await super()._is_usable(volume) and not await self.is_taken_over(volume)
 
     async def _unmount(self, volume: Volume) -> None:
         await super()._unmount(volume)
         await self._devices.close(self._name(volume))
 
-    async def _kind(self, volume: Volume) -> str:
-        return (await self._images.settings(self._name(volume))).get(_KIND, "")
+    async def _filesystem_type(self, volume: Volume) -> str:
+        return (await self._images.metadata(self._name(volume))).get(_KIND, "")
 
     async def _options(self, volume: Volume) -> str:
-        return (await self._images.settings(self._name(volume))).get(_OPTIONS, "")
+        return (await self._images.metadata(self._name(volume))).get(_OPTIONS, "")
 
     async def configure_volume(self, volume: Volume) -> None:
-        await self._images.set(self._name(volume), _OPTIONS, volume.config.get(_OPTIONS, ""))
+        await self._images.set_metadata(self._name(volume), _OPTIONS, volume.config.get(_OPTIONS, ""))
 
     async def _size(self, volume: Volume) -> int:
         return await self._images.size(self._name(volume))
 
     async def _rounded(self, size: int) -> int:
-        return -(-size // _GRAIN) * _GRAIN
+        return -(-size // _SIZE_GRANULARITY) * _SIZE_GRANULARITY
 
     async def _resize(self, volume: Volume, size: int) -> None:
         await self._images.resize(self._name(volume), size)
@@ -188,17 +188,19 @@ class Ceph(Formatted, Sender):
             await self.configure_volume(target)
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Still | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
     ) -> Path:
         path = await super().copy_volume(source, target, origin=origin, still=still)
         if source.kind is not Kind.IMAGE and not target.kind.is_snapshot:
             is_apart = source.kind is target.kind and is_false(self.config.get("ceph.rbd.clone_copy"))
-            await self._images.part(self._name(target), always=is_apart)
+            await self._images.flatten_if_needed(self._name(target), always=is_apart)
         return path
 
     async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
         """Return whether a stream can create `target`. Like a clone, it carries the source's file system as it is."""
-        return await origin._kind(source) == self._kind_for(target) and await origin._can_clone(source, target)
+        return await origin._filesystem_type(source) == self._filesystem_type_for(target) and await origin._can_clone(
+            source, target
+        )
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
         await self._flush(volumes[-1])
@@ -210,11 +212,11 @@ class Ceph(Formatted, Sender):
         await streams.receive(self._images, [self._name(volume) for volume in volumes], chunks)
         for volume in volumes:
             await self.configure_volume(volume)
-            await self._appear(volume)
+            await self._expose(volume)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         await super().restore_volume(snapshot, volume)
-        await self._images.part(self._name(volume), always=False)
+        await self._images.flatten_if_needed(self._name(volume), always=False)
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._images.rename(self._name(volume), self._name(renamed))

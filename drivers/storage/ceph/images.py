@@ -13,12 +13,12 @@ from dataclasses import dataclass
 
 import trio
 
-from lxdnode.drivers.command import patiently
+from lxdnode.drivers.command import retry_while_busy
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.ceph.access import LIMIT, NO_IMAGE, SILENT, Access
+from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, COMMAND_TIMEOUT, NO_IMAGE, CephCli
 
 _ZOMBIE = "zombie_"
-_PLAIN = ("--image-feature", "layering")
+_FEATURES = ("--image-feature", "layering")
 """Image features that every kernel can map. Ceph's exclusive lock is of no use here: it either passes to any writer or
 prevents snapshots.
 """
@@ -26,19 +26,19 @@ _BUSY = re.compile(r"still has watchers")
 _HAS_CLONES, _HAS_SNAPSHOTS = "linked clones", "must be deleted with 'rbd snap purge'"
 _NO_POOL = "error opening pool"
 _EXISTS = "(17) File exists"
-_DEEPEST = 8
+_MAX_CLONE_DEPTH = 8
 """Maximum length of a clone's parent chain. The kernel allows 16, and a restore adds two."""
 
 
 @dataclass(frozen=True)
-class Images:
+class RbdImages:
     """The RBD images of one OSD pool. Methods raise `DriverError` on failure.
 
     Attributes:
         member: ID of this member, which prefixes the names of its temporary snapshots.
     """
 
-    access: Access
+    access: CephCli
     member: str = ""
 
     async def names(self) -> list[str]:
@@ -56,18 +56,18 @@ class Images:
             raise
         return True
 
-    async def make(self, name: str, size: int) -> None:
+    async def create(self, name: str, size: int) -> None:
         """Create an empty RBD image, which reads as zeros."""
-        await self._give_name(name, "create", name, *_PLAIN, "--size", f"{size}B")
+        await self._claim_name(name, "create", name, *_FEATURES, "--size", f"{size}B")
 
     async def clone(self, source: str, target: str) -> None:
         """Clone an RBD image with its metadata. The underlying snapshot is deleted with its last clone."""
-        async with self.frozen(source) as snapshot:
-            words = ("--rbd-default-clone-format=2", *_PLAIN, self.access.image(target))
-            await self._give_name(target, "clone", snapshot, *words)
+        async with self.temporary_snapshot(source) as snapshot:
+            args = ("--rbd-default-clone-format=2", *_FEATURES, self.access.image(target))
+            await self._claim_name(target, "clone", snapshot, *args)
 
     @asynccontextmanager
-    async def frozen(self, name: str) -> AsyncIterator[str]:
+    async def temporary_snapshot(self, name: str) -> AsyncIterator[str]:
         """Yield the name of a temporary snapshot of an RBD image."""
         snapshot = f"{name}@{self.member}.{uuid.uuid4().hex}"
         await self._rbd("snap create", snapshot, "--no-progress")
@@ -77,9 +77,9 @@ class Images:
             with trio.CancelScope(shield=True):
                 await self._rbd("snap rm", snapshot, "--no-progress")
 
-    async def part(self, name: str, *, always: bool) -> None:
+    async def flatten_if_needed(self, name: str, *, always: bool) -> None:
         """Flatten a cloned RBD image if `always` is set or its parent chain is too long."""
-        if always or await self._depth(name) > _DEEPEST:
+        if always or await self._depth(name) > _MAX_CLONE_DEPTH:
             await self._rbd("flatten", name, "--no-progress", limit=None)
 
     async def _depth(self, name: str) -> int:
@@ -117,7 +117,7 @@ class Images:
         Retries until Ceph drops the watch of a killed command that had the image open.
         """
         try:
-            await patiently(lambda: self._rbd("rm", name, "--no-progress", limit=None), _BUSY, SILENT)
+            await retry_while_busy(lambda: self._rbd("rm", name, "--no-progress", limit=None), _BUSY, CLIENT_TIMEOUT)
         except DriverError as error:
             if _HAS_SNAPSHOTS in str(error):  # A daemon died while cloning it.
                 await self._rbd("snap purge", name, "--no-progress")
@@ -128,9 +128,12 @@ class Images:
                 raise
         return True
 
-    async def tidy(self) -> None:
-        """Delete this member's leftover temporary snapshots, and zombies without clones. No clone may be in progress."""
-        found = await self.access.survey()
+    async def delete_stale(self) -> None:
+        """Delete this member's leftover temporary snapshots, and zombies without clones.
+
+        No clone may be in progress.
+        """
+        found = await self.access.list_with_parents()
         for one in found:
             if one.get("snapshot", "").startswith(f"{self.member}."):
                 await self._rbd("snap rm", f"{one['image']}@{one['snapshot']}", "--no-progress")
@@ -141,20 +144,20 @@ class Images:
 
     async def rename(self, name: str, new: str) -> None:
         """Rename an RBD image."""
-        await self._give_name(new, "rename", name, self.access.image(new))
+        await self._claim_name(new, "rename", name, self.access.image(new))
 
-    async def _give_name(self, name: str, *words: str) -> None:
+    async def _claim_name(self, name: str, *args: str) -> None:
         """Run an `rbd` command that assigns an image name, removing a stale alias of that name if necessary.
 
         After a killed `rbd rename`, both names refer to the image but only one is listed.
         """
         try:
-            await self._rbd(*words)
+            await self._rbd(*args)
         except DriverError as error:
             if _EXISTS not in str(error) or name in await self.names():
                 raise
             await self.access.remove_object(f"rbd_id.{name}")
-            await self._rbd(*words)
+            await self._rbd(*args)
 
     async def size(self, name: str) -> int:
         """Return the provisioned size of an RBD image in bytes."""
@@ -164,17 +167,17 @@ class Images:
         """Resize an RBD image without regard to its contents."""
         await self._rbd("resize", name, "--allow-shrink", "--no-progress", "--size", f"{size}B", limit=None)
 
-    async def settings(self, name: str) -> dict[str, str]:
+    async def metadata(self, name: str) -> dict[str, str]:
         """Return the metadata keys and values of an RBD image."""
         found: dict[str, str] = json.loads(await self._rbd("image-meta list", name, "--format", "json") or "{}")
         return found
 
-    async def set(self, name: str, key: str, value: str) -> None:
+    async def set_metadata(self, name: str, key: str, value: str) -> None:
         """Set a metadata key of an RBD image, or remove it if the value is empty."""
         if value:
             await self._rbd("image-meta set", name, key, value)
-        elif key in await self.settings(name):
+        elif key in await self.metadata(name):
             await self._rbd("image-meta remove", name, key)
 
-    async def _rbd(self, command: str, name: str, *words: str, limit: float | None = LIMIT) -> str:
-        return await self.access.rbd(*command.split(), self.access.image(name), *words, limit=limit)
+    async def _rbd(self, command: str, name: str, *args: str, limit: float | None = COMMAND_TIMEOUT) -> str:
+        return await self.access.rbd(*command.split(), self.access.image(name), *args, limit=limit)

@@ -15,8 +15,8 @@ from hashlib import sha256
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import stream
-from lxdnode.drivers.storage.ceph.images import Images
+from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.storage.ceph.images import RbdImages
 
 _BLOCK = 1 << 20
 """Size in bytes of the blocks that are compared. Each costs about 150 bytes of memory."""
@@ -32,16 +32,16 @@ class _Reader:
 
     def __init__(self, chunks: AsyncIterator[bytes]) -> None:
         self._chunks = chunks
-        self._held = bytearray()
+        self._buffer = bytearray()
 
     async def take(self, count: int) -> bytes:
-        while len(self._held) < count:
+        while len(self._buffer) < count:
             chunk = await anext(self._chunks, None)
             if chunk is None:
                 raise DriverError("The RBD image stream ended unexpectedly")
-            self._held += chunk
-        taken = bytes(self._held[:count])
-        del self._held[:count]
+            self._buffer += chunk
+        taken = bytes(self._buffer[:count])
+        del self._buffer[:count]
         return taken
 
     async def numbers(self, shape: struct.Struct) -> tuple[int, ...]:
@@ -50,8 +50,8 @@ class _Reader:
     async def text(self) -> bytes:
         return await self.take(*await self.numbers(_LENGTH))
 
-    async def expect(self, words: bytes) -> None:
-        if await self.take(len(words)) != words:
+    async def expect(self, expected: bytes) -> None:
+        if await self.take(len(expected)) != expected:
             raise DriverError("The RBD image stream has an unknown format")
 
     async def size(self) -> int:
@@ -71,41 +71,45 @@ def _record(offset: int, length: int, data: bytes = b"") -> bytes:
     return (_DATA if data else _ZEROS) + _EXTENT.pack(offset, length) + data
 
 
-async def send(images: Images, names: Sequence[str]) -> AsyncGenerator[bytes, None]:
+async def send(images: RbdImages, names: Sequence[str]) -> AsyncGenerator[bytes, None]:
     """Stream RBD images with their metadata. The last image is snapshotted before the first block is yielded.
 
     Raises:
         DriverError: The export failed, possibly after some blocks were yielded.
     """
     digests: dict[int, bytes] = {}
-    async with images.frozen(names[-1]) as last:
+    async with images.temporary_snapshot(names[-1]) as last:
         for name in names:
-            settings = json.dumps(await images.settings(name)).encode()
+            settings = json.dumps(await images.metadata(name)).encode()
             yield _LENGTH.pack(len(settings)) + settings
             async with AsyncExitStack() as stack:
-                snapshot = last if name == names[-1] else await stack.enter_async_context(images.frozen(name))
-                whole = await stack.enter_async_context(aclosing(_export(images, snapshot)))
-                async for record in await stack.enter_async_context(aclosing(_changes(_Reader(whole), digests))):
+                snapshot = (
+                    last if name == names[-1] else await stack.enter_async_context(images.temporary_snapshot(name))
+                )
+                source = await stack.enter_async_context(aclosing(_export(images, snapshot)))
+                async for record in await stack.enter_async_context(aclosing(_changes(_Reader(source), digests))):
                     yield record
-                await anext(whole, None)  # Wait for `rbd` to exit and check its status.
+                await anext(source, None)  # Wait for `rbd` to exit and check its status.
 
 
-async def _export(images: Images, snapshot: str) -> AsyncGenerator[bytes, None]:
-    async with images.access.piping("export-diff", images.access.image(snapshot), "-", stdout=subprocess.PIPE) as tool:
-        async for block in stream.blocks(tool):
+async def _export(images: RbdImages, snapshot: str) -> AsyncGenerator[bytes, None]:
+    async with images.access.rbd_stream(
+        "export-diff", images.access.image(snapshot), "-", stdout=subprocess.PIPE
+    ) as process:
+        async for block in tar_transfer.blocks(process):
             yield bytes(block)
 
 
-async def _changes(whole: _Reader, digests: dict[int, bytes]) -> AsyncGenerator[bytes, None]:
+async def _changes(source: _Reader, digests: dict[int, bytes]) -> AsyncGenerator[bytes, None]:
     """Yield the diff records that turn the previous image into this one.
 
     `digests` holds the previous image's block hashes by offset, and is updated to this image's.
     """
-    await whole.expect(_BANNER + _NAME)
-    await whole.text()  # Drop the snapshot name, or the receiver would create a snapshot.
-    size, gone = await whole.size(), set(digests)
+    await source.expect(_BANNER + _NAME)
+    await source.text()  # Drop the snapshot name, or the receiver would create a snapshot.
+    size, gone = await source.size(), set(digests)
     yield _SIZE + _NUMBER.pack(size)
-    async with aclosing(_blocks(whole, size)) as blocks:
+    async with aclosing(_blocks(source, size)) as blocks:
         async for offset, block in blocks:
             gone.discard(offset)
             digest = (await trio.to_thread.run_sync(sha256, block)).digest()
@@ -119,12 +123,12 @@ async def _changes(whole: _Reader, digests: dict[int, bytes]) -> AsyncGenerator[
     yield _END
 
 
-async def _blocks(whole: _Reader, size: int) -> AsyncGenerator[tuple[int, bytes], None]:
+async def _blocks(source: _Reader, size: int) -> AsyncGenerator[tuple[int, bytes], None]:
     """Yield an image's data as aligned (offset, block) pairs. Ceph's own extents differ between images with the same
     data.
     """
     start, block = -1, bytearray()
-    while extent := await whole.extent():
+    while extent := await source.extent():
         offset, _length, data = extent
         if offset < start:
             raise DriverError("rbd export-diff returned extents out of order")
@@ -141,7 +145,7 @@ async def _blocks(whole: _Reader, size: int) -> AsyncGenerator[tuple[int, bytes]
         yield start, bytes(block)
 
 
-async def receive(images: Images, names: Sequence[str], chunks: AsyncIterator[bytes]) -> None:
+async def receive(images: RbdImages, names: Sequence[str], chunks: AsyncIterator[bytes]) -> None:
     """Create RBD images from the output of `send`.
 
     Each diff is applied to the last image, and the others are cloned from it along the way.
@@ -150,15 +154,15 @@ async def receive(images: Images, names: Sequence[str], chunks: AsyncIterator[by
         DriverError: The import failed. The caller must delete what was created.
     """
     reader, last = _Reader(chunks), names[-1]
-    await images.make(last, _BLOCK)
+    await images.create(last, _BLOCK)
     for name in names:
         for key, value in json.loads(await reader.text()).items():
-            await images.set(last, key, value)
+            await images.set_metadata(last, key, value)
         async with (
-            images.access.piping("import-diff", "-", images.access.image(last), stdin=subprocess.PIPE) as tool,
+            images.access.rbd_stream("import-diff", "-", images.access.image(last), stdin=subprocess.PIPE) as process,
             aclosing(_next_image(reader)) as records,
         ):
-            await stream.feed(tool, records)
+            await tar_transfer.feed(process, records)
         if name != last:
             await images.clone(last, name)
     await anext(chunks, None)  # Wait for the sender to finish and check its status.

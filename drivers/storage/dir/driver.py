@@ -13,30 +13,33 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import inode_flags
-from lxdnode.drivers.storage import tree
+from lxdnode.drivers.linux import inode_flags
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import (
     DIRECTORIES,
     POOLS,
     Capabilities,
     Driver,
+    Freezer,
     ImageContent,
     Kind,
     Resources,
-    Still,
     Volume,
-    close_pool,
+    restrict_to_root,
 )
-from lxdnode.drivers.storage.gauges import Gauge, of_file_system
-from lxdnode.drivers.undo import Undo
+from lxdnode.drivers.storage.usage import Gauge, of_file_system
 
 T = TypeVar("T")
-_AT_A_TIME = 4
+_DELETE_CONCURRENCY = 4
 """Number of volumes to delete concurrently. Each deletion mostly waits for the disk."""
 
 
 class Dir(Driver):
-    """The `dir` storage driver. `source` defaults to the pool's mount point; any other directory is bind-mounted there."""
+    """The `dir` storage driver.
+
+    `source` defaults to the pool's mount point; any other directory is bind-mounted there.
+    """
 
     name: ClassVar[str] = "dir"
     version: ClassVar[str] = "1"
@@ -50,7 +53,7 @@ class Dir(Driver):
 
     async def create(self) -> dict[str, str]:
         self._check_source()
-        async with Undo() as undo:
+        async with Rollback() as undo:
             if not self.source.exists():
                 undo.add(f"remove {self.source}", self._remove, self.source)
                 self.source.parent.mkdir(parents=True, exist_ok=True)
@@ -82,7 +85,7 @@ class Dir(Driver):
 
     async def _remove(self, path: Path) -> None:
         """Recursively delete the directory of the pool or of a volume, if it exists."""
-        await tree.remove_in_threads(path)
+        await fsutil.remove_in_threads(path)
 
     async def mount(self) -> None:
         if not self.source.is_dir():
@@ -91,7 +94,7 @@ class Dir(Driver):
         self.mount_point.mkdir(mode=0o700, exist_ok=True)
         if not self.is_mounted:
             await run("mount", "--bind", self.source, self.mount_point)
-        close_pool(self.mount_point)
+        restrict_to_root(self.mount_point)
 
     async def unmount(self) -> None:
         if self.source == self.mount_point or not self.mount_point.exists():
@@ -118,35 +121,35 @@ class Dir(Driver):
 
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
         path = self.path(volume)
-        async with Undo() as undo:
+        async with Rollback() as undo:
             await self._make_directory(volume)
             undo.add(f"remove {path}", self._remove, path)
             if image is None:
-                await tree.sync_names(path.parent)
+                await fsutil.sync_directories(path.parent)
             else:
                 await image.unpack(path)
-                await tree.sync(path)
+                await fsutil.sync(path)
         return path
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Still | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
     ) -> Path:
         pool = origin or self
         path = self.path(target)
-        async with Undo() as undo:
+        async with Rollback() as undo:
             await self._make_directory(target)
             undo.add(f"remove {path}", self._remove, path)
             async with pool.mounted(source) as files:
-                await tree.fill(files, path, limit=pool.config.get("rsync.bwlimit", ""), still=still)
-            await tree.sync(path)
+                await fsutil.copy_into_empty(files, path, limit=pool.config.get("rsync.bwlimit", ""), still=still)
+            await fsutil.sync(path)
         return path
 
     async def _make_directory(self, volume: Volume) -> None:
-        path = await self._make_way(volume)
+        path = await self._prepare_path(volume)
         await self._make(path)
-        await self._look(volume, partial(path.chmod, 0o700 if volume.kind is Kind.IMAGE else 0o711))
+        await self._run_in_parent(volume, partial(path.chmod, 0o700 if volume.kind is Kind.IMAGE else 0o711))
 
-    async def _look(self, volume: Volume, call: Callable[[], T]) -> T:
+    async def _run_in_parent(self, volume: Volume, call: Callable[[], T]) -> T:
         """Run a call that accesses a volume's parent directory, in a worker thread if it is a custom volume.
 
         A container can keep the custom volumes' directory locked. Other types skip the thread, which speeds up
@@ -154,9 +157,9 @@ class Dir(Driver):
         """
         return await trio.to_thread.run_sync(call) if volume.kind is Kind.CUSTOM else call()
 
-    async def _make_way(self, volume: Volume) -> Path:
+    async def _prepare_path(self, volume: Volume) -> Path:
         """Create a volume's parent directories and return its path, or raise `DriverError` if that already exists."""
-        return await self._look(volume, partial(self._make_parents, volume))
+        return await self._run_in_parent(volume, partial(self._make_parents, volume))
 
     def _make_parents(self, volume: Volume) -> Path:
         path = self.path(volume)
@@ -169,13 +172,13 @@ class Dir(Driver):
         return path
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        await tree.restore(self.path(snapshot), self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
+        await fsutil.restore(self.path(snapshot), self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
 
     async def delete_volume(self, volume: Volume) -> None:
         await self.delete_volumes([volume])
 
     async def delete_volumes(self, volumes: Sequence[Volume]) -> None:
-        limiter, failures = trio.CapacityLimiter(_AT_A_TIME), list[Exception]()
+        limiter, failures = trio.CapacityLimiter(_DELETE_CONCURRENCY), list[Exception]()
 
         async def remove(volume: Volume) -> None:
             try:
@@ -189,29 +192,29 @@ class Dir(Driver):
                 nursery.start_soon(remove, volume)
         if failures:
             raise failures[0]
-        for folder, volume in {self.path(volume).parent: volume for volume in volumes}.items():
-            if folder.is_dir():
-                await self._leave(volume)
+        for directory, volume in {self.path(volume).parent: volume for volume in volumes}.items():
+            if directory.is_dir():
+                await self._clean_up_parent(volume)
 
-    async def _leave(self, volume: Volume) -> None:
+    async def _clean_up_parent(self, volume: Volume) -> None:
         """Sync a removed volume's parent directory, deleting a container's snapshot directory once it is empty."""
         parent = self.path(volume).parent
         if volume.kind is Kind.SNAPSHOT and not any(parent.iterdir()):
             parent.rmdir()
             parent = parent.parent
-        await tree.sync_names(parent)
+        await fsutil.sync_directories(parent)
 
     async def rename_volume(self, volume: Volume, name: str) -> None:
         renamed = Volume(volume.kind, name)
-        if await self._look(renamed, self.path(renamed).exists):
+        if await self._run_in_parent(renamed, self.path(renamed).exists):
             raise DriverError(f"Cannot rename {volume}: {self.path(renamed)} already exists")
         self.path(renamed).parent.mkdir(mode=DIRECTORIES[volume.kind][1], exist_ok=True)
         # Renames across directories take a file-system-wide lock, which a container can hold forever.
         await trio.to_thread.run_sync(_rename, self.path(volume), self.path(renamed))
-        await self._leave(volume)
+        await self._clean_up_parent(volume)
 
     async def has_volume(self, volume: Volume) -> bool:
-        return await self._look(volume, self.path(volume).is_dir)
+        return await self._run_in_parent(volume, self.path(volume).is_dir)
 
     async def configure_volume(self, volume: Volume) -> None:
         """Do nothing: volumes of this driver have no settings other than their size."""

@@ -11,7 +11,7 @@ from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
 _BY_DIRECTORY = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items() if kind is not Kind.SNAPSHOT}
 _SEPARATOR = re.compile(r"(?<!-)-(?=(?:--)*(?!-))")
 """Matches the first of an odd number of dashes. Container names never end with a dash."""
-_FOREIGN = re.compile(rb"[^A-Za-z0-9_.-]")
+_DISALLOWED = re.compile(rb"[^A-Za-z0-9_.-]")
 _ESCAPED = re.compile(rb"\+([0-9a-f]{2})")
 
 
@@ -27,15 +27,15 @@ def volume_of(name: str) -> Volume | None:
     directory, _, rest = name.partition("_")
     if not rest or (kind := _BY_DIRECTORY.get(directory)) is None:
         return None
-    parts = [_plain(part) for part in _SEPARATOR.split(rest, maxsplit=1)]
+    parts = [_unescape(part) for part in _SEPARATOR.split(rest, maxsplit=1)]
     volume = Volume(Kind.SNAPSHOT if len(parts) > 1 else kind, "/".join(parts))
     return volume if name_of(volume) == name else None
 
 
 def _escape(name: str) -> str:
-    return _FOREIGN.sub(lambda found: b"+%02x" % found[0][0], name.encode()).decode().replace("-", "--")
+    return _DISALLOWED.sub(lambda found: b"+%02x" % found[0][0], name.encode()).decode().replace("-", "--")
 
 
-def _plain(text: str) -> str:
+def _unescape(text: str) -> str:
     plain = _ESCAPED.sub(lambda found: bytes([int(found[1], 16)]), text.replace("--", "-").encode())
     return plain.decode(errors="replace")

@@ -15,14 +15,14 @@ import trio
 
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import archive, stream
+from lxdnode.drivers.storage import archive, tar_transfer
 from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
-from lxdnode.drivers.storage.zfs.streams import spare_volume
+from lxdnode.drivers.storage.zfs.streams import temporary_volume
 
-_BEGINNING = struct.Struct("=8xQQ8xIIQQ")
+_HEADER = struct.Struct("=8xQQ8xIIQQ")
 """Stream header: magic number, version flags, dataset type, flags, and the GUIDs of its snapshot and of its base."""
 _MAGIC, _FILE_SYSTEM, _CLONE = 0x2F5BACBAC, 2, 1
-_FORMS, _SINGLE = 3, 1
+_STREAM_TYPE_MASK, _SINGLE = 3, 1
 
 
 async def unpack(datasets: Datasets, tarball: Path, names: Mapping[str, str]) -> None:
@@ -34,29 +34,29 @@ async def unpack(datasets: Datasets, tarball: Path, names: Mapping[str, str]) ->
     Raises:
         DriverError: A stream is invalid. The caller must delete what was created.
     """
-    line, base = str(spare_volume().path), 0
-    snapshots = [f"{datasets.path(line)}@{uuid.uuid4().hex}" for _ in names]
+    chain, base = str(temporary_volume().path), 0
+    snapshots = [f"{datasets.path(chain)}@{uuid.uuid4().hex}" for _ in names]
     try:
         for (member, name), snapshot in zip(names.items(), snapshots, strict=True):
-            async with aclosing(archive.blocks(tarball, member)) as blocks:
+            async with aclosing(archive.stream_member(tarball, member)) as blocks:
                 base = await _receive(blocks, member, snapshot, base)
             await zfs("clone", snapshot, datasets.path(name))
-        await datasets.let_go(snapshots)
+        await datasets.release_snapshots(snapshots)
     finally:
         with trio.CancelScope(shield=True):
-            await datasets.delete(line)
+            await datasets.delete(chain)
 
 
 async def _receive(blocks: AsyncIterator[bytes], member: str, snapshot: str, base: int) -> int:
     head = b""
-    while len(head) < _BEGINNING.size and (block := await anext(blocks, b"")):
+    while len(head) < _HEADER.size and (block := await anext(blocks, b"")):
         head += block
     identity = _check(head, member, base)
     async with (
-        command.running("zfs", "receive", "-u", snapshot, name=f"receiving {member}", stdin=subprocess.PIPE) as tool,
-        aclosing(stream.joined(head, blocks)) as whole,
+        command.running("zfs", "receive", "-u", snapshot, name=f"receiving {member}", stdin=subprocess.PIPE) as process,
+        aclosing(tar_transfer.prepend(head, blocks)) as whole,
     ):
-        await stream.feed(tool, whole)
+        await tar_transfer.feed(process, whole)
     return identity
 
 
@@ -70,8 +70,8 @@ def _check(head: bytes, member: str, base: int) -> int:
     Raises:
         DriverError: The stream is of any other kind.
     """
-    magic, form, kind, flags, identity, follows = _BEGINNING.unpack_from(head.ljust(_BEGINNING.size))
-    if (magic, form & _FORMS, kind, flags & _CLONE, follows) != (_MAGIC, _SINGLE, _FILE_SYSTEM, 0, base):
+    magic, form, kind, flags, identity, follows = _HEADER.unpack_from(head.ljust(_HEADER.size))
+    if (magic, form & _STREAM_TYPE_MASK, kind, flags & _CLONE, follows) != (_MAGIC, _SINGLE, _FILE_SYSTEM, 0, base):
         raise DriverError(
             f"{member} is not a plain ZFS stream based on the previous one in the backup. Export the "
             "container again without --optimized-storage"
@@ -81,5 +81,5 @@ def _check(head: bytes, member: str, base: int) -> int:
 
 async def save(snapshot: str, base: str, file: Path) -> None:
     """Write a snapshot's send stream to a new file, incremental from `base` unless that is ""."""
-    with archive.writing(file) as descriptor:
+    with archive.open_private(file) as descriptor:
         await command.run("zfs", "send", *(("-i", base) if base else ()), snapshot, stdout=descriptor)

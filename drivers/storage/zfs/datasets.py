@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import structlog
 import trio
 
-from lxdnode.drivers.command import patiently, run, running
+from lxdnode.drivers.command import retry_while_busy, run, running
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES
 
@@ -25,18 +25,18 @@ logger = structlog.get_logger(__name__)
 NONE = "-"
 """How `zfs` prints a property that has no value."""
 BUSY = re.compile(r"is busy")
-_ON_ITS_WAY = 64 << 20
+_UNACCOUNTED_BYTES = 64 << 20
 """Allowance in bytes for data that has been written to a dataset but not yet accounted."""
 _SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
 """Matches this driver's snapshot names. Snapshots that administrators create have descriptive names."""
-_FOLDERS = {folder for folder, _mode in DIRECTORIES.values()}
-_removing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+_TYPE_DATASETS = {directory for directory, _mode in DIRECTORIES.values()}
+_delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
 
 
-async def zfs(*words: str) -> list[list[str]]:
+async def zfs(*args: str) -> list[list[str]]:
     """Run `zfs` and return its output as rows of tab-separated fields, or raise `DriverError`."""
-    return [line.split("\t") for line in os.fsdecode(await run("zfs", *words)).splitlines()]
+    return [line.split("\t") for line in os.fsdecode(await run("zfs", *args)).splitlines()]
 
 
 async def exists(dataset: str) -> bool:
@@ -56,9 +56,9 @@ async def get(dataset: str, *properties: str) -> list[str]:
     return values
 
 
-async def destroy(*words: str) -> None:
+async def destroy(*args: str) -> None:
     """Run `zfs destroy`, retrying for a few seconds while the dataset is busy."""
-    await patiently(lambda: zfs("destroy", *words), BUSY)
+    await retry_while_busy(lambda: zfs("destroy", *args), BUSY)
 
 
 @dataclass(frozen=True)
@@ -76,12 +76,12 @@ class Datasets:
         found = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", "name", self.base)
         return [name.removeprefix(f"{self.base}/") for [name] in found if name != self.base]
 
-    async def make(self, name: str) -> None:
+    async def create(self, name: str) -> None:
         """Create an empty dataset."""
         await zfs("create", self.path(name))
 
     @asynccontextmanager
-    async def frozen(self, *names: str) -> AsyncIterator[list[str]]:
+    async def temporary_snapshots(self, *names: str) -> AsyncIterator[list[str]]:
         """Atomically snapshot several datasets for the duration of the `async with` block.
 
         A snapshot that was cloned remains until its last clone is deleted.
@@ -93,21 +93,21 @@ class Datasets:
             yield snapshots
         finally:
             with trio.CancelScope(shield=True):
-                await self.let_go(snapshots)
+                await self.release_snapshots(snapshots)
 
-    async def let_go(self, snapshots: Iterable[str]) -> None:
+    async def release_snapshots(self, snapshots: Iterable[str]) -> None:
         """Destroy snapshots, deferring each until its last clone is deleted."""
         for snapshot in snapshots:
             await destroy("-d", snapshot)
 
     async def clone(self, source: str, target: str) -> None:
         """Clone the current state of a dataset. This is instant and uses no space."""
-        async with self.frozen(source) as [snapshot]:
+        async with self.temporary_snapshots(source) as [snapshot]:
             await zfs("clone", snapshot, self.path(target))
 
     async def duplicate(self, source: str, target: str) -> None:
         """Create an independent copy of a dataset with `zfs send` and `zfs receive`."""
-        async with self.frozen(source) as [snapshot]:
+        async with self.temporary_snapshots(source) as [snapshot]:
             read, write = os.pipe()
             name = f"copy {self.path(source)}"
             async with running("zfs", "receive", "-u", self.path(target), name=name, stdin=read):
@@ -118,12 +118,12 @@ class Datasets:
                     os.close(write)
             await zfs("destroy", f"{self.path(target)}@{snapshot.partition('@')[2]}")
 
-    async def tidy(self) -> None:
+    async def release_stale_snapshots(self) -> None:
         """Release the temporary snapshots that a previous daemon process left behind. The pool must be idle."""
         found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self.base)
         left = [name for name, leaves in found if leaves == "off" and _SNAPSHOT.fullmatch(name)]
         try:
-            await self.let_go(left)
+            await self.release_snapshots(left)
         except DriverError as error:
             logger.warning(
                 "failed to delete a snapshot left by a previous daemon process", dataset=self.base, error=str(error)
@@ -136,14 +136,14 @@ class Datasets:
             DriverError: Its only clones are datasets that are not volumes of this pool.
         """
         path = self.path(name)
-        async with _removing[self.base]:
+        async with _delete_locks[self.base]:
             if name in await self.all():  # Check the list, because `zfs` fails on names that it considers invalid.
                 clones = await self._clones(path)
                 heirs = [clone for clone in clones if self._is_volume(clone)]
                 if clones and not heirs:
-                    raise DriverError(_needed(path, clones))
+                    raise DriverError(_has_clones_message(path, clones))
                 if heirs:
-                    await _inherit(heirs[0], path)
+                    await _promote(heirs[0], path)
                 await destroy("-r", path)
 
     async def _clones(self, path: str) -> list[str]:
@@ -151,39 +151,44 @@ class Datasets:
         found = await zfs("list", "-H", "-d", "1", "-t", "snapshot", "-S", "createtxg", "-o", "clones", path)
         return next((clones.split(",") for [clones] in found if clones not in ("", NONE)), [])
 
-    async def require_own(self, *, alone: bool) -> None:
-        """Raise `DriverError` if a volume has foreign clones or, with `alone`, if the base contains foreign datasets."""
+    async def require_no_foreign(self, *, include_datasets: bool) -> None:
+        """Raise `DriverError` if a volume has foreign clones or, with `include_datasets`, if the base contains foreign
+        datasets.
+        """
         found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,clones", self.base)
         for snapshot, clones in found:
             others = [one for one in clones.split(",") if one not in ("", NONE) and not self._is_volume(one)]
             if others:
-                raise DriverError(_needed(snapshot.partition("@")[0], others))
-        others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in _FOLDERS]
-        if alone and others:
+                raise DriverError(_has_clones_message(snapshot.partition("@")[0], others))
+        others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in _TYPE_DATASETS]
+        if include_datasets and others:
             raise DriverError(
                 f"Deleting {self.base} would also destroy {', '.join(others)}, which is not one of its volumes. "
                 "Move it away first"
             )
 
     def _is_volume(self, path: str) -> bool:
-        folder, _, name = path.removeprefix(f"{self.base}/").partition("/")
-        return path.startswith(f"{self.base}/") and folder in _FOLDERS and bool(name)
+        directory, _, name = path.removeprefix(f"{self.base}/").partition("/")
+        return path.startswith(f"{self.base}/") and directory in _TYPE_DATASETS and bool(name)
 
     async def rename(self, name: str, new: str) -> None:
         """Rename a dataset within the pool."""
         await zfs("rename", self.path(name), self.path(new))
 
-    async def limit(self, name: str, size: int, *, alone: bool) -> None:
-        """Limit a dataset to `size` bytes (0 for no limit). With `alone`, snapshots do not count (`refquota`)."""
-        limits = {"refquota": size if alone else 0, "quota": 0 if alone else size}
+    async def limit(self, name: str, size: int, *, use_refquota: bool) -> None:
+        """Limit a dataset to `size` bytes (0 for no limit).
+
+        With `use_refquota`, snapshots do not count (`refquota`).
+        """
+        limits = {"refquota": size if use_refquota else 0, "quota": 0 if use_refquota else size}
         await zfs("set", *(f"{key}={value or 'none'}" for key, value in limits.items()), self.path(name))
 
-    async def usage(self, name: str, *, alone: bool) -> int:
-        """Return the bytes that count towards a dataset's quota. With `alone`, snapshots do not count."""
-        return int((await get(self.path(name), "referenced" if alone else "used"))[0])
+    async def usage(self, name: str, *, use_refquota: bool) -> int:
+        """Return the bytes that count towards a dataset's quota. With `use_refquota`, snapshots do not count."""
+        return int((await get(self.path(name), "referenced" if use_refquota else "used"))[0])
 
 
-def _needed(path: str, clones: Iterable[str]) -> str:
+def _has_clones_message(path: str, clones: Iterable[str]) -> str:
     """Return the error message for a dataset that cannot be deleted because it has foreign clones."""
     names = ", ".join(clones)
     return (
@@ -192,7 +197,7 @@ def _needed(path: str, clones: Iterable[str]) -> str:
     )
 
 
-async def _inherit(heir: str, path: str) -> None:
+async def _promote(heir: str, path: str) -> None:
     """Promote a clone so that it takes over the snapshots of the dataset `path`.
 
     Its quota is raised to cover them. Otherwise a nearly full clone could not be promoted, and its origin could never
@@ -201,5 +206,5 @@ async def _inherit(heir: str, path: str) -> None:
     quota, used = map(int, await get(heir, "quota", "used"))
     if quota:
         [taken] = await get(path, "used")
-        await zfs("set", f"quota={max(quota, used) + int(taken) + _ON_ITS_WAY}", heir)
+        await zfs("set", f"quota={max(quota, used) + int(taken) + _UNACCOUNTED_BYTES}", heir)
     await zfs("promote", heir)

@@ -9,19 +9,19 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.config import filled, is_false, is_true, parse_size
+from lxdnode.drivers.config import is_false, is_true, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import tree
-from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, Sender, Still, Volume
-from lxdnode.drivers.storage.mounting import Mounting
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Freezer, Kind, Resources, StreamingDriver, Volume
+from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.zfs import backups, streams
 from lxdnode.drivers.storage.zfs.datasets import Datasets, get
-from lxdnode.drivers.storage.zfs.place import Place
-from lxdnode.drivers.undo import Undo
+from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
 
 logger = structlog.get_logger(__name__)
 _KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
-_NO_OLD_STATES = "mntpoint=/dev/null"
+_NO_SNAPSHOT_AUTOMOUNT = "mntpoint=/dev/null"
 """Disables `.zfs/snapshot/NAME`, which makes the host automount a snapshot under this path. Container root could use it
 to read files that were deleted from a volume or its origin. `mount -i` skips ZFS's mount helper, which would pass the
 real path.
@@ -29,7 +29,7 @@ real path.
 _MODULE = Path("/sys/module/zfs/version")
 
 
-class Zfs(Mounting, Sender):
+class Zfs(MountingDriver, StreamingDriver):
     """The `zfs` storage driver.
 
     `source` is a zpool, a dataset, a loop file (the default) or a block device. For a device, the name of the zpool
@@ -38,67 +38,70 @@ class Zfs(Mounting, Sender):
 
     name: ClassVar[str] = "zfs"
     version: ClassVar[str] = _MODULE.read_text().strip() if _MODULE.exists() else ""
-    capabilities = Capabilities(quotas=True, optimized_images=True, loses_newer=True)
+    capabilities = Capabilities(quotas=True, optimized_images=True, restore_deletes_newer=True)
 
     @property
-    def _place(self) -> Place:
-        return Place(self._state, self.pool, self.config)
+    def _backing(self) -> ZfsBacking:
+        return ZfsBacking(self._state, self.pool, self.config)
 
     @property
     def _datasets(self) -> Datasets:
-        return Datasets(self._place.dataset)
+        return Datasets(self._backing.dataset)
 
     # The pool.
 
     async def create(self) -> dict[str, str]:
-        await self._place.attach()
-        is_new = not await self._place.is_taken()
-        own = Zfs(self._state, self.pool, filled({**self.config, **await self._place.take()}))
-        async with Undo() as undo:
+        await self._backing.attach()
+        is_new = not await self._backing.is_claimed()
+        own = Zfs(self._state, self.pool, without_empty({**self.config, **await self._backing.claim()}))
+        async with Rollback() as undo:
             undo.add(f"remove the storage pool {self.pool}", own.delete if is_new else own.unmount)
             await own.mount()
         return own.config
 
     async def delete(self) -> None:
-        """Delete the pool. A zpool that cannot be imported is deleted with its loop file, or left intact on its device."""
+        """Delete the pool.
+
+        A zpool that cannot be imported is deleted with its loop file, or left intact on its device.
+        """
         try:
-            await self._place.attach()
+            await self._backing.attach()
         except DriverError as error:
             logger.warning("deleting a storage pool whose zpool cannot be imported", pool=self.pool, error=str(error))
-        await self._take_down()
-        await self._place.release()
+        await self._unmount_all()
+        await self._backing.release()
 
     async def grow(self) -> None:
-        await self._place.grow()
+        await self._backing.grow()
 
     async def resources(self) -> Resources:
-        used, available = await get(self._place.dataset, "used", "available")
+        used, available = await get(self._backing.dataset, "used", "available")
         return Resources(int(used), int(used) + int(available))
 
     async def _attach(self) -> None:
-        await self._place.attach()
-        if not await self._place.is_taken():
-            raise DriverError(f'The ZFS dataset "{self._place.dataset}" of storage pool "{self.pool}" does not exist')
-        await self._place.make_folders()
+        await self._backing.attach()
+        if not await self._backing.is_claimed():
+            raise DriverError(f'The ZFS dataset "{self._backing.dataset}" of storage pool "{self.pool}" does not exist')
+        await self._backing.create_type_datasets()
 
     async def _detach(self) -> None:
         """Do nothing: the zpool can stay imported."""
 
-    async def _tidy(self) -> None:
-        await self._datasets.tidy()
+    async def _delete_stale(self) -> None:
+        await self._datasets.release_stale_snapshots()
 
     # Volumes.
 
-    async def _all(self) -> list[Volume]:
+    async def _list_volumes(self) -> list[Volume]:
         found = [_volume_of(name) for name in await self._datasets.all()]
         return [volume for volume in found if volume is not None]
 
     async def _make(self, volume: Volume) -> None:
-        await self._datasets.make(_name_of(volume))
+        await self._datasets.create(_name_of(volume))
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
-        words = ("-i", "-t", "zfs", "-o", f"{options or 'defaults'},{_NO_OLD_STATES}")
-        await run("mount", *words, self._datasets.path(_name_of(volume)), path)
+        args = ("-i", "-t", "zfs", "-o", f"{options or 'defaults'},{_NO_SNAPSHOT_AUTOMOUNT}")
+        await run("mount", *args, self._datasets.path(_name_of(volume)), path)
 
     async def _clone(self, source: Volume, target: Volume) -> None:
         is_copy = source.kind is target.kind and not target.kind.is_snapshot
@@ -113,8 +116,8 @@ class Zfs(Mounting, Sender):
         await self._datasets.rename(_name_of(volume), _name_of(renamed))
 
     async def delete_volume(self, volume: Volume) -> None:
-        async with Undo() as undo:
-            undo.add(f"mount {volume} again", self._appear, volume)  # It stays if a foreign clone depends on it.
+        async with Rollback() as undo:
+            undo.add(f"mount {volume} again", self._expose, volume)  # It stays if a foreign clone depends on it.
             await super().delete_volume(volume)
 
     async def _destroy(self, volume: Volume) -> None:
@@ -126,18 +129,18 @@ class Zfs(Mounting, Sender):
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
         await streams.receive(self._datasets, [_name_of(volume) for volume in volumes], chunks)
         for volume in volumes:
-            await self._appear(volume)
+            await self._expose(volume)
 
     async def unpack(self, tarball: Path, volumes: Mapping[str, Volume]) -> None:
         """Create volumes from the ZFS streams of an optimized backup. `volumes` is keyed by path in the tarball."""
         await backups.unpack(self._datasets, tarball, {member: _name_of(one) for member, one in volumes.items()})
         for volume in volumes.values():
-            await self._appear(volume)
+            await self._expose(volume)
 
     @asynccontextmanager
-    async def copies(self, volumes: Sequence[Volume], still: Still | None) -> AsyncIterator[list[Volume]]:
+    async def temporary_clones(self, volumes: Sequence[Volume], still: Freezer | None) -> AsyncIterator[list[Volume]]:
         """Yield temporary clones of the given volumes."""
-        copies = [streams.spare_volume() for _ in volumes]
+        copies = [streams.temporary_volume() for _ in volumes]
         await self.copy_volumes(volumes, copies, still=still)
         try:
             yield copies
@@ -153,8 +156,8 @@ class Zfs(Mounting, Sender):
             for copy, file in zip(copies, files, strict=True):
                 if base:
                     async with self.mounted(copy) as source, self.mounted(line) as target:
-                        await tree.restore(source, target)
-                [snapshot] = await stack.enter_async_context(self._datasets.frozen(_name_of(line)))
+                        await fsutil.restore(source, target)
+                [snapshot] = await stack.enter_async_context(self._datasets.temporary_snapshots(_name_of(line)))
                 await backups.save(snapshot, base, file)
                 base = snapshot
 
@@ -162,12 +165,12 @@ class Zfs(Mounting, Sender):
         await self.set_quota(volume, parse_size(volume.config.get("size", "")))
 
     async def set_quota(self, volume: Volume, size: int) -> None:
-        await self._datasets.limit(_name_of(volume), size, alone=self._is_alone(volume.config))
+        await self._datasets.limit(_name_of(volume), size, use_refquota=self._uses_refquota(volume.config))
 
     async def usage(self, volume: Volume) -> int | None:
-        return await self._datasets.usage(_name_of(volume), alone=self._is_alone(volume.config))
+        return await self._datasets.usage(_name_of(volume), use_refquota=self._uses_refquota(volume.config))
 
-    def _is_alone(self, config: Mapping[str, str]) -> bool:
+    def _uses_refquota(self, config: Mapping[str, str]) -> bool:
         """Return whether a volume's quota excludes snapshots (`zfs.use_refquota`)."""
         return is_true(config.get("zfs.use_refquota") or self.config.get("volume.zfs.use_refquota"))
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 import trio
 
 from lxdnode.drivers import command
-from lxdnode.drivers.storage import stream
+from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
 
@@ -20,7 +20,7 @@ _RECEIVE = 'while [ $# != 0 ]; do zfs receive -u ${1:+-o "origin=$1"} "$2" || ex
 """Receives one snapshot after another. Arguments are pairs of clone origin (or "") and snapshot name."""
 
 
-def spare_volume() -> Volume:
+def temporary_volume() -> Volume:
     """Return a new temporary volume name for use during a transfer. The next daemon process deletes leftovers."""
     return Volume(Kind.IMAGE, f".streams-{uuid.uuid4()}")
 
@@ -32,7 +32,7 @@ async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes
         DriverError: Sending failed, possibly after some blocks were yielded. This also happens if their origin is
             deleted meanwhile, which renames the shared snapshots.
     """
-    async with datasets.frozen(*names) as ends:
+    async with datasets.temporary_snapshots(*names) as ends:
         steps = await _plan(datasets, ends)
         numbers = {_dataset(end): number for number, end in enumerate(ends)}
         sent: dict[str | None, int | None] = {None: None}
@@ -41,9 +41,9 @@ async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes
             sent[snapshot] = number
         yield json.dumps([(numbers[_dataset(snapshot)], sent[base]) for snapshot, base in steps]).encode() + b"\n"
         for snapshot, base in steps:
-            words = ("zfs", "send", *(("-i", base) if base else ()), snapshot)
-            async with command.running(*words, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
-                async for block in stream.blocks(process):
+            args = ("zfs", "send", *(("-i", base) if base else ()), snapshot)
+            async with command.running(*args, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
+                async for block in tar_transfer.blocks(process):
                     yield bytes(block)
 
 
@@ -52,36 +52,36 @@ async def _plan(datasets: Datasets, ends: Sequence[str]) -> list[tuple[str, str 
         "list", "-H", "-p", "-r", "-t", "filesystem,snapshot", "-o", "name,origin,createtxg", datasets.base
     )
     origins = {name: origin for name, origin, _moment in found if "@" not in name}
-    moments = {name: int(moment) for name, _origin, moment in found if "@" in name}
-    return plan(ends, origins, moments)
+    created = {name: int(moment) for name, _origin, moment in found if "@" in name}
+    return plan(ends, origins, created)
 
 
-def plan(ends: Sequence[str], origins: Mapping[str, str], moments: Mapping[str, int]) -> list[tuple[str, str | None]]:
+def plan(ends: Sequence[str], origins: Mapping[str, str], created: Mapping[str, int]) -> list[tuple[str, str | None]]:
     """Choose the snapshots to send and the incremental base of each, or None for a full stream.
 
     These are the snapshots in `ends`, plus the newest common ancestor of each group of them.
 
     Args:
         origins: The snapshot from which each dataset was cloned.
-        moments: The creation transaction number of each snapshot.
+        created: The creation transaction number of each snapshot.
     """
-    ways = [_way(end, origins, moments) for end in ends]
+    ancestries = [_ancestry(end, origins, created) for end in ends]
     common: dict[frozenset[int], str] = {}
-    for snapshot in sorted({one for way in ways for one in way.values()}, key=moments.__getitem__):
-        dataset, moment = _dataset(snapshot), moments[snapshot]
-        users = frozenset(n for n, way in enumerate(ways) if dataset in way and moment <= moments[way[dataset]])
+    for snapshot in sorted({one for way in ancestries for one in way.values()}, key=created.__getitem__):
+        dataset, moment = _dataset(snapshot), created[snapshot]
+        users = frozenset(n for n, way in enumerate(ancestries) if dataset in way and moment <= created[way[dataset]])
         common[users] = snapshot
-    steps = sorted(common.items(), key=lambda step: moments[step[1]])
+    steps = sorted(common.items(), key=lambda step: created[step[1]])
     return [
         (snapshot, next((base for others, base in reversed(steps[:number]) if others > users), None))
         for number, (users, snapshot) in enumerate(steps)
     ]
 
 
-def _way(end: str, origins: Mapping[str, str], moments: Mapping[str, int]) -> dict[str, str]:
+def _ancestry(end: str, origins: Mapping[str, str], created: Mapping[str, int]) -> dict[str, str]:
     """Return a snapshot's ancestry, newest first: for each dataset, the latest snapshot that it descends from."""
     way = {}
-    while end in moments:  # Stop at origins outside the pool.
+    while end in created:  # Stop at origins outside the pool.
         way[_dataset(end)] = end
         end = origins[_dataset(end)]
     return way
@@ -104,18 +104,18 @@ async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterato
             break
     line, _, rest = head.partition(b"\n")
     steps = json.loads(line)
-    spare = [str(spare_volume().path) for _ in range(max(number for number, _base in steps) + 1 - len(names))]
+    spare = [str(temporary_volume().path) for _ in range(max(number for number, _base in steps) + 1 - len(names))]
     places = [datasets.path(name) for name in (*names, *spare)]
     snapshots = [f"{places[number]}@{uuid.uuid4().hex}" for number, _base in steps]
-    words = []
+    args = []
     for snapshot, (number, base) in zip(snapshots, steps, strict=True):
-        words += [snapshots[base] if base is not None and steps[base][0] != number else "", snapshot]
+        args += [snapshots[base] if base is not None and steps[base][0] != number else "", snapshot]
     try:
         async with command.running(
-            *("bash", "-c", _RECEIVE, "receive", *words), name=f"receiving {places[-1]}", stdin=subprocess.PIPE
+            *("bash", "-c", _RECEIVE, "receive", *args), name=f"receiving {places[-1]}", stdin=subprocess.PIPE
         ) as process:
-            await stream.feed(process, stream.joined(rest, chunks))
-        await datasets.let_go(snapshots)
+            await tar_transfer.feed(process, tar_transfer.prepend(rest, chunks))
+        await datasets.release_snapshots(snapshots)
     finally:
         with trio.CancelScope(shield=True):
             for name in spare:

@@ -1,0 +1,69 @@
+"""HTTP responses for image exports: a single file with Range support, or a split image as multipart."""
+
+import re
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from quart.wrappers import Response
+
+from lxdnode.api.responses import raw
+from lxdnode.drivers.images.unpack import detect
+from lxdnode.node.images import multipart
+from lxdnode.node.images.files import ImageFiles
+
+_RANGE = re.compile(r"bytes=(\d{0,30})-(\d{0,30})")
+
+
+async def send(fingerprint: str, files: ImageFiles, range_header: str) -> Response:
+    """Return the response for an image export. `range_header` is the Range header, or "" for the whole image."""
+    if files.rootfs is not None:
+        body = await multipart.image_body(fingerprint, files)
+        return raw(body.chunks, {}, body.length, body.content_type)
+    name = f"{fingerprint}{detect(files.image).extension}"
+    return await send_file(files.image, {"Content-Disposition": f"inline;filename={name}"}, range_header)
+
+
+async def send_file(path: Path, headers: dict[str, str], range_header: str = "") -> Response:
+    """Return a response with a file, or with the single byte range requested by `range_header`."""
+    file, size = await multipart.open_with_size(path)
+    found = parse_range(range_header, size)
+    return found.to_response(multipart.blocks(file, found.first, found.length), headers)
+
+
+@dataclass(frozen=True)
+class ByteRange:
+    """The byte range to send from a file of `size` bytes.
+
+    `status` is 200 for the whole file, 206 for a part, or 416 for an unsatisfiable range.
+    """
+
+    first: int
+    length: int
+    status: int
+    size: int
+
+    def to_response(self, body: bytes | AsyncIterator[bytes], headers: dict[str, Any]) -> Response:
+        """Build the HTTP response for this byte range, with the given body."""
+        ranges = {206: f"bytes {self.first}-{self.first + self.length - 1}/{self.size}", 416: f"bytes */{self.size}"}
+        named = {"Content-Range": ranges[self.status]} if self.status in ranges else {}
+        response = raw(body, {"Accept-Ranges": "bytes", **headers, **named}, self.length)
+        response.status_code = self.status
+        return response
+
+
+def parse_range(range_header: str, size: int) -> ByteRange:
+    """Parse a Range header for a file of `size` bytes. A missing, invalid or multi-range header selects it all."""
+    match = _RANGE.fullmatch(range_header.strip())
+    if match is None or match.groups() == ("", ""):
+        return ByteRange(0, size, 200, size)
+    first, last = _bounds(match[1], match[2], size)
+    return ByteRange(0, 0, 416, size) if first > last else ByteRange(first, last + 1 - first, 206, size)
+
+
+def _bounds(first: str, last: str, size: int) -> tuple[int, int]:
+    """Return the first and last byte offsets of a range. `-N` means the last N bytes."""
+    if not first:
+        return max(size - int(last), 0), size - 1
+    return int(first), min(int(last), size - 1) if last else size - 1

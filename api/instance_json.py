@@ -1,0 +1,143 @@
+"""Render containers, snapshots and backups as API objects, caching each container's JSON to keep long lists fast."""
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import trio
+
+from lxdnode.api.types.backups import Backup
+from lxdnode.api.types.instances import Container, Snapshot
+from lxdnode.node.instances.records import CONTAINERS, ERROR, STATUS, STATUS_CODES, Expanded, Status, expand
+from lxdnode.node.instances.records import Backup as BackupRecord
+from lxdnode.node.instances.records import Snapshot as SnapshotRecord
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.store.tables import View
+from lxdnode.node.timeutil import ZERO_TIME, to_datetime
+
+_SLICE = 500
+"""Number of containers to render before yielding to the event loop."""
+_encoder = msgspec.json.Encoder()
+_Key = tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class LiveState:
+    """Runtime state that this member knows but that is not in the database.
+
+    Attributes:
+        members: IDs of the members that are responding.
+        states: Power states of local containers that are not yet committed, by container ID.
+        stored: Uncommitted `stateful` flags, by container ID.
+    """
+
+    members: Collection[int]
+    states: Mapping[str, str]
+    stored: Mapping[str, bool]
+
+    def state(self, view: View, id: str) -> str:
+        """Return a container's power state, or Error if its member is offline."""
+        container = view.get(CONTAINERS, id)
+        if container is None or container.member not in self.members:
+            return ERROR
+        return self.states.get(id) or (view.get(STATUS, id) or Status()).state
+
+
+class ContainerJsonCache:
+    """Cache of container JSON by ID, invalidated by the revisions of the records it was rendered from."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[_Key, bytes]] = {}
+
+    def render(self, view: View, id: str, live_state: LiveState) -> bytes:
+        """Return a container's API object as JSON, from the cache if it is current."""
+        key = _key(view, id, live_state)
+        known = self._known.get(id)
+        if known is not None and known[0] == key:
+            return known[1]
+        text = _encoder.encode(render_container(view, expand(view, id), live_state))
+        self._known[id] = (key, text)
+        return text
+
+    async def render_all(
+        self,
+        view: View,
+        ids: list[str],
+        live_state: LiveState,
+        more: Callable[[str], Mapping[str, Any]] | None = None,
+    ) -> msgspec.Raw:
+        """Return a JSON array of containers. `more` returns extra fields for a container ID."""
+        parts = []
+        for number, id in enumerate(ids, 1):
+            text = self.render(view, id, live_state)
+            parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
+            if number % _SLICE == 0:
+                await trio.lowlevel.checkpoint()
+        if len(self._known) > 2 * len(ids) + _SLICE:
+            self._known = {id: self._known[id] for id in ids}
+        return msgspec.Raw(b"[" + b",".join(parts) + b"]")
+
+
+def _key(view: View, id: str, live_state: LiveState) -> _Key:
+    container = view.get(CONTAINERS, id)
+    assert container is not None
+    profiles = (view.revision(PROFILES, profile) for profile in container.profiles)
+    member = view.revision(MEMBERS, str(container.member))
+    own = (view.revision(CONTAINERS, id), view.revision(STATUS, id), member)
+    return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
+
+
+def render_container(view: View, found: Expanded, live_state: LiveState) -> Container:
+    """Build the API object of a container."""
+    container, status, state = found.container, found.status, live_state.state(view, found.id)
+    return Container(
+        architecture=container.architecture,
+        config=found.local,
+        devices=container.devices,
+        ephemeral=container.ephemeral,
+        profiles=found.profiles,
+        stateful=live_state.stored.get(found.id, status.stateful),
+        description=container.description,
+        created_at=to_datetime(container.created_at),
+        expanded_config=found.config,
+        expanded_devices=found.devices,
+        name=container.name,
+        status=state,
+        status_code=STATUS_CODES[state],
+        last_used_at=to_datetime(status.last_used_at),
+        location=name_of(view, container.member),
+    )
+
+
+def render_snapshot(view: View, id: str, snapshot: SnapshotRecord) -> Snapshot:
+    """Build the API object of a snapshot of the container `id`."""
+    was = snapshot_db.as_container(view, id, snapshot)
+    return Snapshot(
+        architecture=snapshot.architecture,
+        config=snapshot.config,
+        created_at=to_datetime(snapshot.created_at),
+        devices=snapshot.devices,
+        ephemeral=snapshot.ephemeral,
+        expires_at=to_datetime(snapshot.expires_at or ZERO_TIME),
+        expanded_config=was.config,
+        expanded_devices=was.devices,
+        last_used_at=to_datetime(snapshot.last_used_at),
+        name=was.name,
+        profiles=was.profiles,
+        stateful=snapshot.stateful,
+    )
+
+
+def render_backup(container: str, backup: BackupRecord) -> Backup:
+    """Build the API object of a backup of the container named `container`."""
+    return Backup(
+        name=f"{container}/{backup.name}",
+        creation_date=to_datetime(backup.created_at),
+        expiry_date=to_datetime(backup.expires_at),
+        container_only=backup.container_only,
+        optimized_storage=backup.optimized_storage,
+    )

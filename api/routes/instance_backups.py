@@ -1,0 +1,129 @@
+"""The /1.0/containers/NAME/backups endpoints (API extension `container_backup`).
+
+Any member can list backups. Other requests are forwarded to the member that has the container.
+"""
+
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import quote
+
+from quart.wrappers import Response
+
+from lxdnode.api.image_export import send_file
+from lxdnode.api.instance_json import render_backup as show
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import operation, sync
+from lxdnode.api.route import route
+from lxdnode.api.routes.instances import container_url, find_local_container
+from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
+from lxdnode.node.images.db import check_compressor
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.records import Backup as Record
+
+_EXTENSION = "container_backup"
+_PATH = "/1.0/containers/<name>/backups"
+
+
+@route("GET", _PATH, extension=_EXTENSION, answer=list[Backup])
+async def list_backups(call: ApiRequest) -> Response:
+    """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
+    view, name = await call.view(), call.arguments["name"]
+    found = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, name))]
+    if call.recursion:
+        return sync([show(name, backup) for backup in found])
+    return sync([f"{call.containers}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in found])
+
+
+@route("POST", _PATH, extension=_EXTENSION, body=BackupsPost)
+async def create_backup(call: ApiRequest) -> Response:
+    """Create a backup of a running or stopped container."""
+    container = await find_local_container(call)
+    body = await call.json(BackupsPost)
+    name = body.name or backup_db.next_name(call.node.store.view(), container.id)
+    backup_db.check_name(name)
+    check_compressor(body.compression_algorithm)
+    backup = Record(
+        name=name,
+        created_at=datetime.now(UTC).timestamp(),
+        expires_at=(body.expiry or body.expires_at or NEVER).timestamp(),
+        container_only=body.container_only or body.instance_only,
+        optimized_storage=body.optimized_storage,
+    )
+    resources = {
+        "containers": [container_url(container.name)],
+        "backups": [f"/1.0/backups/{quote(backup.name, safe='')}"],
+    }
+    create, requestor, compressor = call.parts.containers.backups.create, call.caller.author, body.compression_algorithm
+    return _start_operation(
+        call,
+        "Backing up container",
+        resources,
+        lambda _op: create(container.id, backup, requestor, compressor),
+        deferred_cancel=True,
+    )
+
+
+@route("GET", f"{_PATH}/<backup>", extension=_EXTENSION, answer=Backup)
+async def show_backup(call: ApiRequest) -> Response:
+    """Get a container backup."""
+    view, name = await call.view(), call.arguments["name"]
+    return sync(show(name, backup_db.find(view, instance_db.find(view, name), call.arguments["backup"])[1]))
+
+
+@route("POST", f"{_PATH}/<backup>", extension=_EXTENSION, body=BackupPost)
+async def rename_backup(call: ApiRequest) -> Response:
+    """Rename a container backup."""
+    container = await find_local_container(call)
+    id, _ = backup_db.find(call.node.store.view(), container.id, call.arguments["backup"])
+    body = await call.json(BackupPost)
+    backup_db.check_name(body.name)
+    rename = call.parts.containers.backups.rename
+    return _start_operation(
+        call,
+        "Renaming container backup",
+        {"containers": [container_url(container.name)]},
+        lambda _op: rename(container.id, id, body.name, call.caller.author),
+    )
+
+
+@route("DELETE", f"{_PATH}/<backup>", extension=_EXTENSION)
+async def delete_backup(call: ApiRequest) -> Response:
+    """Delete a container backup."""
+    container = await find_local_container(call)
+    id, _ = backup_db.find(call.node.store.view(), container.id, call.arguments["backup"])
+    delete = call.parts.containers.backups.delete
+    return _start_operation(
+        call,
+        "Removing container backup",
+        {"container": [container_url(container.name)]},
+        lambda _op: delete(container.id, id, call.caller.author),
+    )
+
+
+@route("GET", f"{_PATH}/<backup>/export", extension=_EXTENSION)
+async def export_backup(call: ApiRequest) -> Response:
+    """Download a container backup as a tarball."""
+    container = await find_local_container(call)
+    id, _ = backup_db.find(call.node.store.view(), container.id, call.arguments["backup"])
+    return await send_file(call.parts.containers.backups.path(id), {}, call.headers.get("range", ""))
+
+
+def _start_operation(
+    call: ApiRequest,
+    description: str,
+    resources: dict[str, list[str]],
+    run: Callable[[Any], Awaitable[None]],
+    deferred_cancel: bool = False,
+) -> Response:
+    return operation(
+        call.node.operations.create(
+            kind="task",
+            description=description,
+            resources=resources,
+            run=run,
+            deferred_cancel=deferred_cancel,
+            requestor=call.caller.author,
+        )
+    )

@@ -1,0 +1,266 @@
+"""The /1.0/containers/NAME/files endpoints, for running and stopped containers.
+
+The runtime driver confines path resolution to the container's root file system.
+"""
+
+import errno
+import os
+from collections.abc import AsyncIterator, Callable
+from pathlib import PurePosixPath
+from typing import Any, BinaryIO, TypeVar
+from urllib.parse import quote
+
+import trio
+from quart.wrappers import Response
+
+from lxdnode.api.image_export import parse_range
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import empty, raw, sync
+from lxdnode.api.route import route
+from lxdnode.api.routes.instances import find_local_container
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc.blocking_io import close, open_files, thread_limiter
+from lxdnode.drivers.lxc.files import Attributes, Root, Status
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
+from lxdnode.node.instances.files import check_write_persists, open_root
+from lxdnode.node.instances.records import Expanded
+
+_CHUNK = 2**20
+"""Bytes per read or write in a worker thread. With 256 KiB, throughput drops by a third."""
+_MAX_UNSIZED_BYTES = 64 * 2**20
+"""Maximum bytes read from a file that reports no size, such as those in /proc."""
+T = TypeVar("T")
+
+
+@route("GET", "/1.0/containers/<name>/files")
+async def read_file(call: ApiRequest) -> Response:
+    """Get a file's contents, a symlink's target or a directory's entries from a container."""
+    container = await find_local_container(call)
+    path = _path(call)
+    try:
+        status, content = await _in_root(call, container, lambda root: _read(root, path), _open_descriptors)
+    except (FileNotFoundError, NotADirectoryError):
+        raise NotFound(f"File '{path}' not found") from None
+    headers = _headers(status)
+    if isinstance(content, list):
+        response = sync(_sanitize_names(content))
+        response.headers.extend(headers)
+        return response
+    name = quote(PurePosixPath(path).name)
+    headers["Content-Disposition"] = f"inline;filename={name}"
+    if isinstance(content, str):
+        return raw(os.fsencode(content) + b"\n", headers)
+    found = parse_range(call.headers.get("range", ""), len(content) if isinstance(content, bytes) else status.size)
+    if isinstance(content, bytes):
+        return found.to_response(content[found.first : found.first + found.length], headers)
+    return found.to_response(_stream(container.id, content, found.first, found.length), headers)
+
+
+def _sanitize_names(names: list[str]) -> list[str]:
+    """Convert directory entries to valid UTF-8 and remove the resulting duplicates.
+
+    Given a duplicate name, `lxc file pull -r` could create a symlink and then write through it on the client's machine.
+    """
+    return list(dict.fromkeys(os.fsencode(name).decode(errors="replace") for name in names))
+
+
+def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]:
+    """Return a path's status and content: directory entries, a symlink target, bytes, or a large file's descriptor.
+
+    Files that report no size, such as those in /proc, are read to EOF.
+    """
+    status = root.status(path)
+    if status.type == "directory":
+        return status, root.list(path)
+    if status.type == "symlink":
+        return status, root.read_link(path)
+    descriptor, status = root.open(path)
+    if status.size > _CHUNK:
+        return status, descriptor
+    with open(descriptor, "rb") as file:
+        return status, (file.read(status.size) if status.size else _read_unsized(file)) or b""
+
+
+def _read_unsized(file: BinaryIO) -> bytes:
+    """Read a file that reports no size, refusing files in /proc/sys.
+
+    Sysctl files would show the values of the reader's namespaces, which are the host's. They are recognized, wherever
+    they are mounted, by failing this large read with ENOMEM, so do not use smaller reads.
+
+    Raises:
+        PermissionError: The file is a sysctl.
+    """
+    try:
+        return file.read(_MAX_UNSIZED_BYTES)
+    except OSError as error:
+        if error.errno != errno.ENOMEM:
+            raise
+        message = "Kernel settings (sysctls) can only be read from inside the container. Use lxc exec"
+        raise PermissionError(errno.EPERM, message) from None
+
+
+def _open_descriptors(read: tuple[Status, object]) -> list[int]:
+    return [read[1]] if isinstance(read[1], int) else []
+
+
+async def _stream(container: str, descriptor: int, first: int, size: int) -> AsyncIterator[bytes]:
+    """Yield exactly `size` bytes of a file, starting at offset `first`, then close the descriptor.
+
+    If the file shrinks, the connection is aborted, because the Content-Length has already been sent.
+    """
+    try:
+        os.lseek(descriptor, first, os.SEEK_SET)
+        while size:
+            data = await trio.to_thread.run_sync(
+                os.read, descriptor, min(size, _CHUNK), limiter=thread_limiter(container)
+            )
+            if not data:
+                raise NodeError("the file became shorter while it was read")
+            size -= len(data)
+            yield data
+    finally:
+        await close(container, descriptor)
+
+
+@route("POST", "/1.0/containers/<name>/files")
+async def write_file(call: ApiRequest) -> Response:
+    """Create or write a file, directory or symlink in a container."""
+    container = await find_local_container(call)
+    path, attributes = _path(call), _attributes(call)
+    kind, write = call.headers.get("x-lxd-type", "") or "file", call.headers.get("x-lxd-write", "") or "overwrite"
+    if write not in ("overwrite", "append"):
+        raise Invalid(f"Bad file write mode: {write}")
+    check_write_persists(call.node, call.parts.containers.runner, container)
+    try:
+        if kind == "file":
+            await _write(call, container, path, attributes, write == "append")
+        elif kind == "directory":
+            await _in_root(call, container, lambda root: root.make_directory(path, attributes))
+        elif kind == "symlink":
+            target = (await call.body()).decode()
+            await _in_root(call, container, lambda root: root.make_symlink(path, target, attributes))
+        else:
+            raise Invalid(f"Bad file type: {kind}")
+    except (FileNotFoundError, NotADirectoryError):
+        raise NodeError(f"Directory '{PurePosixPath('/', path).parent}' does not exist in the container") from None
+    except IsADirectoryError:
+        raise NodeError("Path already exists as a directory") from None
+    except OSError as error:
+        raise NodeError(f"File '{path}' cannot be written: {error.strerror}") from None
+    check_write_persists(call.node, call.parts.containers.runner, container)
+    return empty()
+
+
+async def _write(call: ApiRequest, container: Expanded, path: str, attributes: Attributes, append: bool) -> None:
+    """Stream the request body into a file in the container. A small body needs only two worker thread calls."""
+    pieces = _pieces(call.stream())
+    first = await anext(pieces)
+
+    def begin(root: Root) -> int:
+        descriptor = root.create(path, attributes, append)
+        try:
+            _write_all(descriptor, first)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    descriptor = await _in_root(call, container, begin, lambda opened: [opened])
+    try:
+        async for piece in pieces:
+            await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(container.id))
+    finally:
+        await close(container.id, descriptor)
+
+
+async def _pieces(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Regroup chunks into pieces of about 1 MiB. Always yields at least one piece, which may be empty."""
+    piece = bytearray()
+    async for chunk in chunks:
+        piece += chunk
+        if len(piece) >= _CHUNK:
+            yield bytes(piece)
+            piece.clear()
+    yield bytes(piece)
+
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(descriptor, view) :]
+
+
+@route("DELETE", "/1.0/containers/<name>/files", extension="file_delete")
+async def delete_file(call: ApiRequest) -> Response:
+    """Delete a file, symlink or empty directory in a container."""
+    container = await find_local_container(call)
+    path = _path(call)
+    check_write_persists(call.node, call.parts.containers.runner, container)
+    try:
+        await _in_root(call, container, lambda root: root.delete(path))
+    except (FileNotFoundError, NotADirectoryError):
+        raise NotFound(f"File '{path}' not found") from None
+    check_write_persists(call.node, call.parts.containers.runner, container)
+    return empty()
+
+
+async def _in_root(
+    call: ApiRequest,
+    container: Expanded,
+    work: Callable[[Root], T],
+    descriptors: Callable[[T], list[int]] = lambda _: [],
+) -> T:
+    """Run `work` on the container's root file system in a worker thread, translating OS errors to API errors.
+
+    Errors for a missing path or a wrong file type are left to the caller.
+    """
+
+    def do() -> T:
+        with open_root(call.node, call.parts.containers.runner, container.id) as root:
+            return work(root)
+
+    try:
+        return await open_files(container.id, do, descriptors)
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        raise
+    except OSError as error:
+        kind = Forbidden if isinstance(error, PermissionError) else NodeError
+        raise kind(f"File '{_path(call)}': {error.strerror}") from None
+    except DriverError as error:
+        raise NodeError(str(error)) from None
+
+
+def _path(call: ApiRequest) -> str:
+    path = call.query.get("path", "")
+    if not path:
+        raise Invalid("missing path argument")
+    if "\0" in path:
+        raise Invalid("the path contains a zero byte")
+    return path
+
+
+def _headers(status: Status) -> dict[str, Any]:
+    return {
+        "X-LXD-uid": str(status.uid),
+        "X-LXD-gid": str(status.gid),
+        "X-LXD-mode": f"{status.mode:04o}",
+        "X-LXD-type": status.type,
+    }
+
+
+def _attributes(call: ApiRequest) -> Attributes:
+    """Parse the X-LXD-uid, X-LXD-gid and X-LXD-mode headers, ignoring values that are not numbers.
+
+    The mode is octal only if it has a leading 0.
+    """
+
+    def parse(name: str) -> int | None:
+        text = call.headers.get(name, "")
+        if not text.isdecimal():
+            return None
+        try:
+            return int(text, 8 if name == "x-lxd-mode" and text.startswith("0") else 10)
+        except ValueError:
+            return None
+
+    return Attributes(parse("x-lxd-uid"), parse("x-lxd-gid"), parse("x-lxd-mode"))

@@ -1,0 +1,270 @@
+"""Source and sink operations for migrating containers and volumes between servers, in pull or push mode.
+
+The container, snapshot and volume routes call these functions.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Protocol
+from urllib.parse import quote
+
+import trio
+from quart.wrappers import Response
+
+from lxdnode.api.auth import identity_headers
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import operation as answer
+from lxdnode.api.types.instances import Source, Target
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.http.operation_websockets import OperationWebsockets
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.creation import new_id
+from lxdnode.node.instances.migrations import manager as migration_manager
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.members.db import find_member
+from lxdnode.node.migration.dial import connect_member_operation, connect_operation
+from lxdnode.node.migration.session import (
+    CRIU_SOCKET,
+    LIVE_SOCKET_NAMES,
+    SOCKET_NAMES,
+    MigrationSockets,
+    ProgressCallback,
+)
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.storage import volume_copies
+from lxdnode.node.store.tables import Tx
+
+Work = Callable[[Operation, MigrationSockets, ProgressCallback], Awaitable[None]]
+Dial = Callable[[], AbstractAsyncContextManager[MigrationSockets]]
+Resources = Mapping[str, list[str]] | None
+_PROGRESS = "fs_progress"
+
+
+class Origin(Protocol):
+    """Migration source, as given in the request to the sink. `secrets` maps websocket names to secrets."""
+
+    mode: str
+    operation: str
+    certificate: str
+    secrets: dict[str, str]
+
+
+async def send_container(
+    call: ApiRequest,
+    container: Expanded,
+    target: Target | None,
+    *,
+    snapshot: str = "",
+    container_only: bool = False,
+    live: bool = False,
+) -> Response:
+    """Start the operation that sends a container or snapshot to another server, and return its 202 response.
+
+    Args:
+        target: The sink's operation to push to. If None, wait for the sink to connect (pull mode).
+        live: Include the running processes, if the sink asks for them.
+    """
+    live = live and (target is None or CRIU_SOCKET in target.secrets)
+    send = call.parts.containers.migrations.send
+
+    async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
+        await send(container.id, snapshot, container_only, sockets, report, live)
+
+    description = "Transferring snapshot" if snapshot else "Migrating container"
+    resources = {"containers": [instance_db.url(container.name)]}
+    return await _send(call, description, resources, work, target, LIVE_SOCKET_NAMES if live else SOCKET_NAMES)
+
+
+async def send_volume(
+    call: ApiRequest, pool: str, name: str, source: volume_copies.CopySource, target: Target | None
+) -> Response:
+    """Start the operation that sends a local custom volume to another server, and return its 202 response."""
+    send = call.parts.storage.migrations.send
+
+    async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
+        await send(source, sockets, report)
+
+    resources = {"storage_volumes": [f"/1.0/storage_volumes/{pool}/volumes/custom/{name}"]}
+    return await _send(call, "Migrating storage volume", resources, work, target)
+
+
+async def _send(
+    call: ApiRequest,
+    description: str,
+    resources: Resources,
+    work: Work,
+    target: Target | None,
+    names: Sequence[str] = SOCKET_NAMES,
+) -> Response:
+    if target is None:
+        return answer(_start_listening(call, description, resources, work, names, cancel=True))
+    unknown = sorted(set(target.secrets) - set(LIVE_SOCKET_NAMES))
+    if unknown:
+        raise NodeError(f"Unknown secret provided: {unknown[0]}")
+    return await _push(call, description, resources, work, target)
+
+
+async def _push(call: ApiRequest, description: str, resources: Resources, work: Work, target: Target) -> Response:
+    """Start a push migration, and return its response once the sink's websockets are connected.
+
+    A connection failure fails the request itself.
+    """
+    connected, failures = trio.Event(), list[Exception]()
+
+    async def dial(operation: Operation) -> None:
+        try:
+            async with connect_operation(target.operation, target.secrets, target.certificate) as sockets:
+                connected.set()
+                await work(operation, sockets, operation.progress(_PROGRESS))
+        except NodeError as error:
+            failures.append(error)
+            raise
+        finally:
+            connected.set()
+
+    started = _start_operation(call, description, resources, dial, cancel=True)
+    await connected.wait()
+    if failures:
+        raise failures[0]
+    return answer(started)
+
+
+async def receive_container(call: ApiRequest, source: Source, wanted: instance_db.ContainerSpec) -> Response:
+    """Start the operation that creates a container from a migration, and return its 202 response.
+
+    In push mode, the container's record is created before the response is sent.
+    """
+    if not wanted.architecture:
+        raise Invalid("Architecture isn't supported: ")
+    # Accept a checkpoint only if the client asked for one. The secrets come from the source, which could otherwise gain
+    # root here.
+    stored = source.live
+    live = stored and (source.mode == "push" or CRIU_SOCKET in source.secrets)
+    if live:
+        migration_manager.require_criu("destination")
+    if source.type != "copy":  # Cluster members have the same pools.
+        wanted = migration_manager.with_local_pool(call.node.store.view(), wanted)
+    own = call.parts.containers
+    # Dry run: LXD reports these errors in the response.
+    instance_db.reserve(Tx(call.node.log.state), new_id(), wanted, own.host, "")
+    receive, requestor = own.migrations.receive, call.caller.author
+    reserved = trio.Event()
+
+    async def work(operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
+        try:
+            await receive(wanted, sockets, operation.id, requestor, report, reserved.set, live, stored)
+        finally:
+            reserved.set()
+
+    resources = {"containers": [instance_db.url(wanted.name)]}
+    if source.type == "copy":
+        return _pull(call, "Creating container", resources, work, await _from_member(call, source, wanted.name))
+    response = _receive(
+        call, "Creating container", resources, work, source, LIVE_SOCKET_NAMES if live else SOCKET_NAMES
+    )
+    if source.mode == "push":  # In pull mode the sink connects first, which may fail.
+        await reserved.wait()
+    return response
+
+
+async def _from_member(call: ApiRequest, source: Source, name: str) -> Dial:
+    """Ask the member that has a copy's source to send it, and return a function that connects to that operation.
+
+    The copy is never live, because the source keeps running. The member is authenticated by its own key, because
+    removed members also have the cluster key.
+    """
+    view = call.node.store.view()
+    container, is_snapshot, snapshot = source.source.partition("/")
+    member = find_member(view, instance_db.owner(view, container))
+    if member is None:
+        raise NodeError(f"Container '{container}' is not on any member of this cluster")
+    path = instance_db.url(container) + (f"/snapshots/{quote(snapshot)}" if is_snapshot else "")
+    body = {
+        "name": name,
+        "migration": True,
+        "live": False,
+        "container_only": source.container_only or source.instance_only,
+    }
+    headers = {key.decode(): value.decode() for key, value in identity_headers(call.caller)}
+    answer = await call.node.peers.request(member.number, "POST", path, body, headers)
+    sending = answer.metadata()
+    connect = partial(call.node.peers.connect, member.number)
+    return partial(connect_member_operation, connect, sending["id"], sending["metadata"])
+
+
+def receive_volume(call: ApiRequest, source: Origin, target: volume_copies.CopyTarget) -> Response:
+    """Start the operation that creates a custom volume from a migration, and return its 202 response."""
+    receive = call.parts.storage.migrations.receive
+
+    async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
+        await receive(target, sockets, report)
+
+    description = "Creating storage volume" if source.mode == "push" else "Copying storage volume"
+    return _receive(call, description, None, work, source)
+
+
+def _receive(
+    call: ApiRequest,
+    description: str,
+    resources: Resources,
+    work: Work,
+    source: Origin,
+    names: Sequence[str] = SOCKET_NAMES,
+) -> Response:
+    """Start a migration sink that waits for the source to connect (push) or connects to it (pull)."""
+    if source.mode == "push":
+        return answer(_start_listening(call, description, resources, work, names))
+    _check_secrets(source.secrets)
+    # Ignore unknown names: the source chooses them, and each websocket can buffer a message.
+    secrets = {name: secret for name, secret in source.secrets.items() if name in LIVE_SOCKET_NAMES}
+    dial = partial(connect_operation, source.operation, secrets, source.certificate)
+    return _pull(call, description, resources, work, dial)
+
+
+def _pull(call: ApiRequest, description: str, resources: Resources, work: Work, dial: Dial) -> Response:
+    async def pull(operation: Operation) -> None:
+        async with dial() as sockets:
+            await work(operation, sockets, operation.progress(_PROGRESS))
+
+    return answer(_start_operation(call, description, resources, pull))
+
+
+def _check_secrets(secrets: Iterable[str]) -> None:
+    for name in SOCKET_NAMES:
+        if name not in secrets:
+            raise NodeError(f"Missing {name} secret")
+
+
+def _start_listening(
+    call: ApiRequest, description: str, resources: Resources, work: Work, names: Sequence[str], cancel: bool = False
+) -> Operation:
+    """Start a migration operation that waits for the peer to connect, publishing its websocket secrets."""
+    sockets = OperationWebsockets(names)
+
+    async def run(operation: Operation) -> None:
+        await work(operation, sockets, operation.progress(_PROGRESS))
+
+    return _start_operation(call, description, resources, run, sockets, cancel)
+
+
+def _start_operation(
+    call: ApiRequest,
+    description: str,
+    resources: Resources,
+    run: Callable[[Operation], Awaitable[None]],
+    sockets: OperationWebsockets | None = None,
+    cancel: bool = False,
+) -> Operation:
+    return call.node.operations.create(
+        kind="websocket" if sockets else "task",
+        description=description,
+        resources=resources,
+        metadata=dict(sockets.secrets) if sockets else None,
+        sockets=sockets,
+        run=run,
+        cancel=cancel,
+        deferred_cancel=not cancel,  # A source can stop anywhere, while a sink has to roll back.
+        requestor=call.caller.author,
+        caller=call.caller,
+    )

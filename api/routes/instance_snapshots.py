@@ -1,0 +1,132 @@
+"""The /1.0/containers/NAME/snapshots endpoints.
+
+Any member can read snapshots. Changes to their data are forwarded to the member that has the container.
+"""
+
+from urllib.parse import quote
+
+from quart.wrappers import Response
+
+from lxdnode.api.instance_json import render_snapshot
+from lxdnode.api.request import INSTANCES, ApiRequest
+from lxdnode.api.responses import etag_of, sync
+from lxdnode.api.route import route
+from lxdnode.api.routes.instance_migration import send_container
+from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.types.instances import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.storage.snapshots_db import check_name
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.timeutil import expiry_seconds
+
+_PATH = "/1.0/containers/<name>/snapshots"
+
+
+@route("GET", _PATH, answer=list[Snapshot])
+async def list_snapshots(call: ApiRequest) -> Response:
+    """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
+    view, name = await call.view(), call.arguments["name"]
+    id = instance_db.find(view, name)
+    found = snapshot_db.list_snapshots(view, id)
+    if call.recursion:
+        return sync([render_snapshot(view, id, snapshot) for _, snapshot in found])
+    return sync([f"{call.containers}/{quote(name)}/snapshots/{quote(snapshot.name, safe='')}" for _, snapshot in found])
+
+
+@route("POST", _PATH, body=SnapshotsPost)
+async def create_snapshot(call: ApiRequest) -> Response:
+    """Create a snapshot of a running or stopped container."""
+    container = await find_local_container(call)
+    body = await call.json(SnapshotsPost)
+    if body.name:
+        check_name(body.name)
+    parts, requestor = call.parts, call.caller.author
+    expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)
+
+    async def create(operation: Operation) -> None:
+        name = await parts.containers.snapshots.create(container.id, body.name, body.stateful, requestor, expires_at)
+        made = f"{INSTANCES}/{quote(container.name)}/snapshots/{quote(name, safe='')}"
+        operation.update(resources={**(operation.resources or {}), "instances_snapshots": [made]})
+
+    return start_operation(call, "Snapshotting container", container.name, create, deferred_cancel=not body.stateful)
+
+
+@route("GET", f"{_PATH}/<snapshot>", answer=Snapshot)
+async def read_snapshot(call: ApiRequest) -> Response:
+    """Get a container snapshot and its ETag."""
+    view = await call.view()
+    id = instance_db.find(view, call.arguments["name"])
+    _, snapshot = snapshot_db.find(view, id, call.arguments["snapshot"])
+    return sync(render_snapshot(view, id, snapshot), etag=etag_of([snapshot.expires_at]))
+
+
+@route("PUT", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+async def replace_snapshot(call: ApiRequest) -> Response:
+    """Set a snapshot's expiry date. Without a date, the snapshot never expires."""
+    return await _set_expiry(call, keep_if_absent=False)
+
+
+@route("PATCH", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+async def patch_snapshot(call: ApiRequest) -> Response:
+    """Set a snapshot's expiry date, if the request has one."""
+    return await _set_expiry(call, keep_if_absent=True)
+
+
+async def _set_expiry(call: ApiRequest, *, keep_if_absent: bool) -> Response:
+    """Commit a snapshot's expiry date without forwarding, and return an empty operation, as LXD's clients expect."""
+    body, name = await call.json(SnapshotPut), call.arguments["name"]
+
+    def change(tx: Tx) -> None:
+        container = instance_db.find(tx, name)
+        id, snapshot = snapshot_db.find(tx, container, call.arguments["snapshot"])
+        call.check_etag(etag_of([snapshot.expires_at]))
+        if body.expires_at or not keep_if_absent:
+            snapshot_db.set_expiry(tx, container, id, expiry_seconds(body.expires_at) if body.expires_at else 0.0)
+
+    async def already_done(_operation: Operation) -> None:
+        pass
+
+    await call.transact(change)
+    return start_operation(call, "Updating snapshot", name, already_done)
+
+
+@route("POST", f"{_PATH}/<snapshot>", body=SnapshotPost)
+async def rename_snapshot(call: ApiRequest) -> Response:
+    """Rename a container snapshot, or migrate it to another server."""
+    container = await find_local_container(call)
+    view, old = call.node.store.view(), call.arguments["snapshot"]
+    snapshot_db.find(view, container.id, old)
+    body = await call.json(SnapshotPost)
+    if body.migration:
+        _check_migration(container.name, body)
+        return await send_container(call, container, body.target, snapshot=old)
+    check_name(body.name)
+    snapshot_db.check_name_available(view, f"{container.name}/{body.name}")
+    rename, requestor = call.parts.containers.snapshots.rename, call.caller.author
+    return start_operation(
+        call, "Renaming snapshot", container.name, lambda _op: rename(container.id, old, body.name, requestor)
+    )
+
+
+def _check_migration(container: str, body: SnapshotPost) -> None:
+    if not body.name:
+        raise Invalid("A new name for the container must be provided")
+    if body.live and body.name != container:
+        raise Invalid(
+            f'Copying stateful containers requires that source "{container}" and target "{body.name}" name be identical'
+        )
+
+
+@route("DELETE", f"{_PATH}/<snapshot>")
+async def delete_snapshot(call: ApiRequest) -> Response:
+    """Delete a container snapshot."""
+    container = await find_local_container(call)
+    name = call.arguments["snapshot"]
+    snapshot_db.find(call.node.store.view(), container.id, name)
+    delete, requestor = call.parts.containers.snapshots.delete, call.caller.author
+    return start_operation(
+        call, "Deleting snapshot", f"{container.name}/{name}", lambda _op: delete(container.id, name, requestor)
+    )

@@ -1,0 +1,437 @@
+"""The /1.0/containers endpoints. Any member serves them for the whole cluster."""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+from quart.wrappers import Response
+
+from lxdnode.api.filtering import apply_filter
+from lxdnode.api.forward import OnOtherMember, forward
+from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import empty, etag_of, operation, sync
+from lxdnode.api.route import route
+from lxdnode.api.routes.instance_migration import receive_container, send_container
+from lxdnode.api.types.instances import (
+    ChangedProfile,
+    Container,
+    ContainerPost,
+    ContainerPut,
+    ContainersPost,
+    State,
+    StatePut,
+)
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.images.architectures import canonical, number
+from lxdnode.drivers.lxc import checkpoint
+from lxdnode.node.errors import Forbidden, Invalid, NodeError
+from lxdnode.node.instances import creation, name_reservations, source, states, validation
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.backups import importer
+from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.operations.cancellation import point_of_no_return
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import View
+
+BACKUP = "application/octet-stream"
+_rendered = ContainerJsonCache()
+
+
+@route("GET", "/1.0/containers", answer=list[Container])
+async def list_containers(call: ApiRequest) -> Response:
+    """List the containers sorted by name, as URLs or, with `recursion`, as objects.
+
+    `filter` restricts the list. With `recursion=2`, each object includes `state`, `snapshots` and `backups`.
+    """
+    view = await call.view()
+    found = sorted((container.name, id) for id, container in view.all(CONTAINERS))
+    live_state = _live_state(call, call.node.members.reachable())
+    if not _includes_containers(call.query.get("instance-type", "")):
+        found = []
+    text = call.query.get("filter", "")
+    if text:
+        found = await apply_filter(
+            text, ((one, render_container(view, expand(view, one[1]), live_state)) for one in found)
+        )
+    if not call.recursion:
+        return sync([f"{call.containers}/{quote(name)}" for name, _ in found])
+    ids = [id for _, id in found]
+    if call.query["recursion"] == "2":
+        return sync(await _render_full(call, view, ids))
+    return sync(await _rendered.render_all(view, ids, live_state))
+
+
+def _includes_containers(kind: str) -> bool:
+    """Return whether an `instance-type` filter value includes containers.
+
+    Raises:
+        NodeError: The instance type is invalid.
+    """
+    if kind not in ("", "container", "virtual-machine"):
+        raise NodeError("Invalid instance type")
+    return kind != "virtual-machine"
+
+
+async def _render_full(call: ApiRequest, view: View, ids: list[str]) -> msgspec.Raw:
+    """Render containers with their state, snapshots and backups (API extension `container_full`).
+
+    Containers on a member that does not respond have status Error and a null state.
+    """
+    members = {id: container.member for id, container in view.all(CONTAINERS)}
+    found = await states.states_by_member(call.node, call.parts.containers.runner, view, {members[id] for id in ids})
+
+    def more(id: str) -> dict[str, Any]:
+        snapshots = [render_snapshot(view, id, one) for _, one in snapshot_db.list_snapshots(view, id)]
+        name = expand(view, id).name
+        backups = [render_backup(name, one) for _, one in backup_db.list_backups(view, id)]
+        return {"state": found.get(members[id], {}).get(id), "snapshots": snapshots, "backups": backups}
+
+    return await _rendered.render_all(view, ids, _live_state(call, found), more)
+
+
+@route("POST", "/1.0/containers", target=True, body=ContainersPost)
+async def create_container(call: ApiRequest) -> Response:
+    """Create a container on the member `target`, or by default on the member with the fewest containers.
+
+    By default, a copy is created on the member that has its source.
+    """
+    if call.headers.get("content-type", "") == BACKUP:
+        return await _import(call)
+    body = await call.json(ContainersPost)
+    if body.type == "virtual-machine":
+        raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
+    if body.type not in ("", "container"):
+        raise Invalid("Invalid instance type")
+    view = await call.view()
+    member = creation.member_for(view, call.node, body, call.query.get("target", ""), call.caller.member is not None)
+    if member != call.node.member:
+        return forward(call, member)
+    wanted, origin = creation.resolve_request(view, call.node, body)
+    if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
+        return await receive_container(call, body.source, wanted)
+    parts, requestor = call.parts, call.caller.author
+
+    async def create(operation: Operation) -> None:
+        id = await creation.create(parts.node, parts.containers, parts.downloads, wanted, origin, operation, requestor)
+        if body.start:
+            await parts.containers.start(id)
+
+    return start_operation(call, "Creating container", wanted.name, create, *origin.resources, deferred_cancel=True)
+
+
+async def _import(call: ApiRequest) -> Response:
+    """Create a container from an uploaded backup tarball, on the member `target` or on this one.
+
+    X-LXD-name and X-LXD-pool override the backup's name and pool. A configuration that grants host privileges requires
+    `trusted=true` or the `backups.trusted` setting.
+    """
+    view, target = await call.view(), call.query.get("target", "")
+    member = creation.choose_member(view, call.node, target, forwarded=True)
+    if member != call.node.member:
+        return forward(call, member)
+    tarball = await importer.receive(call.parts.containers.backups.directory, call.stream())
+    options = importer.ImportOptions(
+        name=call.headers.get("x-lxd-name", ""),
+        pool=call.headers.get("x-lxd-pool", ""),
+        trusted=is_true(call.query.get("trusted")) or call.node.settings.flag("backups.trusted"),
+    )
+
+    async def restore(operation: Operation) -> None:
+        await importer.restore(call.node, call.parts.containers, tarball, operation.id, call.caller.author, options)
+
+    return start_operation(call, "Restoring backup", options.name or tarball.index.name, restore, deferred_cancel=True)
+
+
+@route("GET", "/1.0/containers/<name>", answer=Container)
+async def show_container(call: ApiRequest) -> Response:
+    """Get a container and its ETag."""
+    view = await call.view()
+    found = expand(view, instance_db.find(view, call.arguments["name"]))
+    return sync(render_container(view, found, _live_state(call, call.node.members.reachable())), etag=_etag(found))
+
+
+@route("PUT", "/1.0/containers/<name>", body=ContainerPut)
+async def replace_container(call: ApiRequest) -> Response:
+    """Replace a container's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
+    container = await find_local_container(call)
+    call.check_etag(_etag(container))
+    body = await call.json(ContainerPut)
+    if body.restore:
+        restore, requestor = call.parts.containers.snapshots.restore, call.caller.author
+        return start_operation(
+            call,
+            "Restoring snapshot",
+            container.name,
+            lambda _op: restore(container.id, body.restore, body.stateful, requestor),
+        )
+
+    async def update(_op: Any) -> None:
+        fields = {
+            "config": body.config or {},
+            "devices": body.devices or {},
+            "profiles": body.profiles or [],
+            "ephemeral": bool(body.ephemeral),
+            "description": body.description or "",
+        }
+        await _update(call, container.id, lambda old: fields | _kept_architecture(old, body))
+
+    return start_operation(call, "Updating container", container.name, update)
+
+
+@route("PATCH", "/1.0/containers/<name>", extension="patch", body=ContainerPut)
+async def patch_container(call: ApiRequest) -> Response:
+    """Update a container, merging config by key and devices by name. Omitted fields are unchanged."""
+    container = await find_local_container(call)
+    call.check_etag(_etag(container))
+    body = await call.json(ContainerPut)
+    if body.restore:
+        raise Invalid("Can't call PATCH in restore mode.")
+    await call.node.operations.run_synchronous(lambda: _update(call, container.id, lambda old: _merged(old, body)))
+    return empty()
+
+
+def _merged(old: Expanded, body: ContainerPut) -> dict[str, Any]:
+    return {
+        "config": old.local | (body.config or {}),
+        "devices": old.container.devices | (body.devices or {}),
+        "profiles": old.profiles if body.profiles is None else body.profiles,
+        "ephemeral": old.container.ephemeral if body.ephemeral is None else body.ephemeral,
+        "description": old.container.description if body.description is None else body.description,
+    } | _kept_architecture(old, body)
+
+
+def _kept_architecture(old: Expanded, body: ContainerPut) -> dict[str, str]:
+    """Return the architecture field for an update: the requested one if valid, otherwise the current one."""
+    try:
+        return {"architecture": canonical(body.architecture)}
+    except ValueError:
+        return {"architecture": old.container.architecture}
+
+
+async def _update(call: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+    await call.parts.containers.update(id, call.caller.author, lambda old: call.check_etag(_etag(old)), change)
+
+
+@route("POST", "/1.0/containers/<name>", target=True, body=ContainerPost)
+async def rename_or_move_container(call: ApiRequest) -> Response:
+    """Rename a container, move it to the member `target` or to another pool, or migrate it to another server."""
+    body = await call.json(ContainerPost)
+    if body.migration and call.query.get("target") and (taken := await _move_from_offline_member(call, body.name)):
+        return taken
+    container = await find_local_container(call)
+    if body.migration and body.pool:
+        return _change_pool(call, container, body)
+    if body.migration and call.query.get("target"):
+        return _move(call, container, body.name or container.name, body.live and checkpoint.is_installed())
+    if body.migration:
+        live = call.parts.containers.migrations.is_live(container.id, body.live)
+        container_only = body.container_only or body.instance_only
+        return await send_container(call, container, body.target, container_only=container_only, live=live)
+    name_reservations.check_free(call.node.store.view(), body.name, container.id)
+    return start_operation(
+        call,
+        "Renaming container",
+        container.name,
+        lambda _op: call.parts.containers.rename(container.id, body.name, call.caller.author),
+    )
+
+
+def _change_pool(call: ApiRequest, container: Expanded, body: ContainerPost) -> Response:
+    """Move a stopped container to another storage pool on the same member, optionally renaming it."""
+    if call.query.get("target"):
+        raise Invalid("Cannot move a container to another member and another pool at once: do one after the other")
+    _check_movable(call.node.store.view(), container, name := body.name or container.name)
+    pool = call.node.store.view().get_by_name(POOLS, body.pool)[1].name
+    own, requestor, alone = call.parts.containers, call.caller.author, body.container_only or body.instance_only
+
+    async def move(operation: Operation) -> None:
+        if pool != container.container.pool:
+            await own.moves.change_pool(container.id, pool, operation.id, requestor, container_only=alone)
+        point_of_no_return()
+        if name != container.name:
+            await own.rename(container.id, name, requestor)
+
+    return start_operation(call, "Moving container", container.name, move, deferred_cancel=True)
+
+
+def _check_movable(view: View, container: Expanded, name: str, live: bool = False) -> None:
+    if container.status.state != STOPPED and not live:
+        raise Invalid(move_db.RUNNING_ERROR)
+    if name != container.name:
+        validation.check_name(name, "Invalid container name")
+        name_reservations.check_free(view, name, container.id)
+
+
+async def _move_from_offline_member(call: ApiRequest, name: str) -> Response | None:
+    """Move a container on shared storage away from an offline member, which takes no part in the move.
+
+    Returns None if the member is reachable or the storage is not shared.
+    """
+    view, moves = await call.view(), call.parts.containers.moves
+    found = expand(view, instance_db.find(view, call.arguments["name"]))
+    if found.container.member in {*call.node.members.reachable(), call.node.member} or not moves.is_shared(found.id):
+        return None
+    target = creation.choose_member(view, call.node, call.query["target"], forwarded=True)
+    if target != call.node.member:
+        return forward(call, target)
+    new, requestor = name or found.name, call.caller.author
+    return start_operation(
+        call, "Moving container", found.name, lambda op: moves.take_from_offline_member(found.id, new, op.id, requestor)
+    )
+
+
+def _move(call: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
+    """Move a container and its data to another member. With `live`, it may be running."""
+    view, requestor = call.node.store.view(), call.caller.author
+    target = creation.choose_member(view, call.node, call.query["target"], forwarded=True)
+    if target == call.node.member:
+        raise Invalid(f"Container {container.name} is on member {call.query['target']} already")
+    if target not in call.node.members.reachable():
+        raise Invalid("Target node is offline")
+    _check_movable(view, container, name, live)
+    send = call.parts.containers.moves.send
+    return start_operation(
+        call,
+        "Moving container",
+        container.name,
+        lambda op: send(container.id, target, name, op.id, requestor, live_migration=live),
+        deferred_cancel=True,
+    )
+
+
+@route("DELETE", "/1.0/containers/<name>")
+async def delete_container(call: ApiRequest) -> Response:
+    """Delete a stopped container."""
+    container = await find_local_container(call)
+    instance_db.check_stopped(container)
+    return start_operation(
+        call,
+        "Deleting container",
+        container.name,
+        lambda _op: call.parts.containers.delete(container.id, call.caller.author),
+    )
+
+
+@route("GET", "/1.0/containers/<name>/state", answer=State)
+async def show_state(call: ApiRequest) -> Response:
+    """Get a container's runtime state and resource usage."""
+    container = await find_local_container(call)
+    return sync(await states.read(call.parts.containers.runner, container))
+
+
+@dataclass(frozen=True)
+class _Action:
+    description: str
+    run: Callable[[ContainerManager, str, StatePut], Awaitable[None]]
+
+
+_ACTIONS = {
+    "start": _Action("Starting container", lambda containers, id, body: containers.start(id, stateful=body.stateful)),
+    "stop": _Action(
+        "Stopping container",
+        lambda containers, id, body: containers.stop(
+            id, timeout=body.timeout, force=body.force, stateful=body.stateful
+        ),
+    ),
+    "restart": _Action(
+        "Restarting container",
+        lambda containers, id, body: containers.restart(id, timeout=body.timeout, force=body.force),
+    ),
+    "freeze": _Action("Freezing container", lambda containers, id, body: containers.freeze(id)),
+    "unfreeze": _Action("Unfreezing container", lambda containers, id, body: containers.unfreeze(id)),
+}
+
+
+@route("PUT", "/1.0/containers/<name>/state", body=StatePut)
+async def change_state(call: ApiRequest) -> Response:
+    """Start, stop, restart, freeze or unfreeze a container."""
+    container = await find_local_container(call)
+    body = await call.json(StatePut)
+    action = _ACTIONS.get(body.action)
+    if action is None:
+        raise Invalid(f"unknown action {body.action}")
+    await call.parts.containers.boot.may_start.wait()
+    return start_operation(
+        call, action.description, container.name, lambda _op: action.run(call.parts.containers, container.id, body)
+    )
+
+
+@route("GET", "/internal/containers/states")
+async def list_states(call: ApiRequest) -> Response:
+    """Get the runtime state of this member's containers by ID. For cluster members only."""
+    if call.caller.member is None:
+        raise Forbidden()
+    return sync(await states.local_states(call.node, call.parts.containers.runner, call.node.store.view()))
+
+
+@route("POST", "/internal/containers/settle", body=ChangedProfile)
+async def apply_profile(call: ApiRequest) -> Response:
+    """Apply a profile changed through another member to this member's containers. For cluster members only."""
+    if call.caller.member is None:
+        raise Forbidden()
+    body = await call.json(ChangedProfile)
+    await call.view()
+    await call.parts.containers.profile_changes.apply(body.profile, check=True)
+    return empty()
+
+
+async def find_local_container(call: ApiRequest) -> Expanded:
+    """Return the container named in the request's path, which must be on this member.
+
+    Raises:
+        OnOtherMember: The container is on another member, to which the request is then forwarded.
+        Unavailable: This member's database has not caught up with its host's state.
+    """
+    view: View = await call.view()
+    found = expand(view, instance_db.find(view, call.arguments["name"]))
+    if found.container.member != call.node.member:
+        raise OnOtherMember(found.container.member)
+    call.node.watermark.check()
+    return found
+
+
+def _live_state(call: ApiRequest, members: Iterable[int]) -> LiveState:
+    reports = call.parts.containers.runner.reports
+    return LiveState({call.node.member, *members}, reports.pending_states(), reports.pending_stateful())
+
+
+def container_url(name: str) -> str:
+    """Return the API URL of a container. The slash in a snapshot name (`CT/SNAP`) is not escaped."""
+    return f"/1.0/containers/{quote(name)}"
+
+
+def start_operation(
+    call: ApiRequest,
+    description: str,
+    name: str,
+    run: Callable[[Any], Awaitable[None]],
+    *more: str,
+    deferred_cancel: bool = False,
+) -> Response:
+    """Start an operation on the container `name` (and any in `more`), and return its 202 response."""
+    resources = {"containers": [container_url(name), *(container_url(one) for one in more)]}
+    return operation(
+        call.node.operations.create(
+            kind="task",
+            description=description,
+            resources=resources,
+            run=run,
+            deferred_cancel=deferred_cancel,
+            requestor=call.caller.author,
+        )
+    )
+
+
+def _etag(found: Expanded) -> str:
+    container = found.container
+    return etag_of(
+        [number(container.architecture), found.local, container.devices, container.ephemeral, found.profiles]
+    )

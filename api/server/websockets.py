@@ -1,0 +1,138 @@
+"""Server-side websockets for route handlers, with backpressure and no loss of messages sent before a close."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, cast
+
+import trio
+from quart_trio.asgi import TrioASGIWebsocketConnection
+from wsproto.connection import Connection, ConnectionState
+from wsproto.events import Event, Message
+
+from lxdnode.api.request import Body, headers_of
+from lxdnode.node.auth.identity import Caller
+
+_ABNORMAL = 1006
+"""Websocket close code for a connection lost without a close frame (RFC 6455, 7.4.1)."""
+
+
+SPLIT_SIZE = 64 * 2**10
+"""Size in bytes at which an incomplete websocket message is delivered as a separate part."""
+_WHOLE = "lxdnode.whole"
+
+
+class MessageSplitter:
+    """Wrapper for a wsproto connection that splits long messages, so that an endless one cannot exhaust memory.
+
+    Most websockets carry byte streams without message boundaries. A flag in `scope` disables splitting for the others.
+    """
+
+    def __init__(self, connection: Connection, scope: Mapping[str, Any]) -> None:
+        self.receive_data, self.send = connection.receive_data, connection.send
+        self._connection = connection
+        self._scope = scope
+        self._length = 0
+        self._is_cut = False
+
+    @property
+    def state(self) -> ConnectionState:
+        """The websocket's connection state, such as open or closing."""
+        return self._connection.state
+
+    def events(self) -> Iterator[Event]:
+        """Yield the received websocket events, splitting long messages unless that is disabled."""
+        for event in self._connection.events():
+            found = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event
+            if found is not None:
+                yield found
+
+    def _cut(self, event: Message[Any]) -> Event | None:
+        self._length += len(event.data)
+        if event.message_finished:
+            is_over = self._is_cut and not self._length  # An empty message would signal end of stream.
+            self._length, self._is_cut = 0, False
+            return None if is_over else event
+        if self._length < SPLIT_SIZE:
+            return event
+        self._length, self._is_cut = 0, True
+        return replace(event, message_finished=True)
+
+
+class WebsocketConnection(TrioASGIWebsocketConnection):
+    """Quart websocket connection that closes the message queue on disconnect instead of cancelling the handler.
+
+    The handler can therefore still read the messages that were sent before the close.
+    """
+
+    async def __call__(self, receive: Any, send: Any) -> None:
+        scope = cast(dict[str, Any], self.scope)
+        scope["lxdnode.headers"] = headers_of(scope["headers"])
+        scope["lxdnode.body"] = Body(receive, 0)
+        scope["lxdnode.gone"] = trio.Event()
+        await super().__call__(receive, send)
+
+    async def handle_messages(self, nursery: trio.Nursery, receive: Any) -> None:  # type: ignore[override]
+        gone = cast(dict[str, Any], self.scope)["lxdnode.gone"]
+        async with self.send_channel:
+            while (message := await receive())["type"] != "websocket.disconnect":
+                if message["type"] == "websocket.receive":
+                    text = message.get("text")
+                    await self.send_channel.send(message["bytes"] if text is None else text)
+            cast(dict[str, Any], self.scope)["lxdnode.code"] = message.get("code", _ABNORMAL)
+        gone.set()
+        self._closed = True
+
+
+class Socket:
+    """A server-side websocket as seen by a route handler."""
+
+    def __init__(self, websocket: Any) -> None:
+        self._websocket = websocket
+        self._disconnected: trio.Event = websocket.scope["lxdnode.gone"]
+        self.accepted = False
+
+    def require_trust(self, caller: Caller) -> None:
+        """Close this websocket when `caller` is no longer trusted, even if its client is someone else."""
+        self._websocket.scope["state"]["connection"].require_trust(caller)
+
+    async def accept(self, *, whole: bool = False) -> None:
+        """Accept the websocket upgrade with status 101. Until then, the handler may still return an error.
+
+        Args:
+            whole: Preserve message boundaries. By default, long messages are split.
+        """
+        self._websocket.scope[_WHOLE] = whole
+        await self._websocket.accept()
+        self.accepted = True
+
+    async def receive(self) -> str | bytes:
+        """Return the next text or binary websocket message.
+
+        Raises:
+            trio.EndOfChannel: The client has closed the websocket.
+        """
+        return cast(str | bytes, await self._websocket.receive())
+
+    async def send(self, message: str | bytes) -> None:
+        """Send a text or binary websocket message.
+
+        Raises:
+            trio.BrokenResourceError: The client has disconnected.
+        """
+        if self._disconnected.is_set():
+            raise trio.BrokenResourceError("the websocket was closed by the client")
+        await self._websocket.send(message)
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the connection was lost without a close frame from the client."""
+        return bool(self._websocket.scope.get("lxdnode.code") == _ABNORMAL)
+
+    async def wait_disconnected(self) -> None:
+        """Wait until the client closes the websocket or the connection is lost."""
+        await self._disconnected.wait()
+
+    async def close(self, code: int = 1000, reason: str = "") -> None:
+        """Close the websocket with a status code, unless the client has already closed it."""
+        if not self._disconnected.is_set():
+            await self._websocket.close(code, reason)

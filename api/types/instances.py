@@ -1,0 +1,203 @@
+"""Request and response types of /1.0/containers."""
+
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+Devices = dict[str, dict[str, str]]
+
+
+class Source(msgspec.Struct, rename={"base_image": "base-image"}):
+    """Source of a new container. `type` is image, none, copy or migration, and determines which fields apply."""
+
+    type: str = ""
+    mode: str = ""
+    alias: str = ""
+    fingerprint: str = ""
+    properties: dict[str, str] = {}
+    server: str = ""
+    protocol: str = ""
+    secret: str = ""
+    source: str = ""
+    container_only: bool = False
+    instance_only: bool = False
+    base_image: str = ""
+    live: bool = False
+    operation: str = ""
+    certificate: str = ""
+    secrets: dict[str, str] = {}
+
+
+class ContainersPost(msgspec.Struct):
+    """Request to create a container.
+
+    Omitting `profiles` selects the default profile. `type` is the instance type, and `start` starts the container once
+    it is created.
+    """
+
+    name: str = ""
+    architecture: str = ""
+    config: dict[str, str] = {}
+    devices: Devices = {}
+    ephemeral: bool = False
+    profiles: list[str] | None = None
+    stateful: bool = False
+    description: str = ""
+    instance_type: str = ""
+    type: str = ""
+    start: bool = False
+    source: Source = msgspec.field(default_factory=Source)
+
+
+class ContainerPut(msgspec.Struct):
+    """Request to update a container. PATCH merges config by key and devices by name, and keeps omitted fields."""
+
+    architecture: str = ""
+    config: dict[str, str] | None = None
+    devices: Devices | None = None
+    ephemeral: bool | None = None
+    profiles: list[str] | None = None
+    description: str | None = None
+    restore: str = ""
+    stateful: bool = False
+
+
+class Target(msgspec.Struct):
+    """Target of a push migration: the receiving operation's URL, its server's PEM certificate and websocket secrets."""
+
+    certificate: str = ""
+    operation: str = ""
+    secrets: dict[str, str] = {}
+
+
+class ContainerPost(msgspec.Struct):
+    """Request to rename, move or migrate a container.
+
+    `live` (the default) includes the state of running processes. `pool` moves it to another storage pool on this
+    server.
+    """
+
+    name: str = ""
+    migration: bool = False
+    live: bool = True
+    pool: str = ""
+    container_only: bool = False
+    instance_only: bool = False
+    target: Target | None = None
+
+
+class StatePut(msgspec.Struct):
+    """Request to change a container's power state. `timeout` is in seconds, and -1 means no limit."""
+
+    action: str = ""
+    timeout: int = -1
+    force: bool = False
+    stateful: bool = False
+
+
+class ExecPost(msgspec.Struct, rename={"wait_for_websocket": "wait-for-websocket", "record_output": "record-output"}):
+    """Request to run a command in a container.
+
+    `cwd` defaults to the home directory for root, and `/` for other users.
+    """
+
+    command: list[str] = []
+    environment: dict[str, str] = {}
+    wait_for_websocket: bool = False
+    interactive: bool = False
+    record_output: bool = False
+    width: int = 0
+    height: int = 0
+    user: int = 0
+    group: int = 0
+    cwd: str = ""
+
+
+class ConsolePost(msgspec.Struct):
+    """Request to attach to a container's console, with the size of the client's terminal."""
+
+    width: int = 0
+    height: int = 0
+
+
+class ChangedProfile(msgspec.Struct):
+    """Internal notification with the ID of a profile that has changed."""
+
+    profile: str
+
+
+class Container(msgspec.Struct):
+    """A container. `location` is the name of the cluster member that it is on."""
+
+    architecture: str
+    config: dict[str, str]
+    devices: Devices
+    ephemeral: bool
+    profiles: list[str]
+    stateful: bool
+    description: str
+    created_at: datetime
+    expanded_config: dict[str, str]
+    expanded_devices: Devices
+    name: str
+    status: str
+    status_code: int
+    last_used_at: datetime
+    location: str
+    type: str = "container"
+
+
+class SnapshotsPost(msgspec.Struct):
+    """Request to create a container snapshot. An empty `name` is generated; `expires_at` defaults to
+    `snapshots.expiry`.
+    """
+
+    name: str = ""
+    stateful: bool = False
+    expires_at: datetime | None = None
+
+
+class SnapshotPut(msgspec.Struct):
+    """Request to update a container snapshot. Only the expiry date can change; the year 1 means never."""
+
+    expires_at: datetime | None = None
+
+
+class SnapshotPost(msgspec.Struct):
+    """Request to rename or migrate a container snapshot."""
+
+    name: str = ""
+    migration: bool = False
+    live: bool = False
+    target: Target | None = None
+
+
+class Snapshot(msgspec.Struct):
+    """A container snapshot. `name` has the form `CONTAINER/SNAPSHOT`."""
+
+    architecture: str
+    config: dict[str, str]
+    created_at: datetime
+    devices: Devices
+    ephemeral: bool
+    expires_at: datetime
+    expanded_config: dict[str, str]
+    expanded_devices: Devices
+    last_used_at: datetime
+    name: str
+    profiles: list[str]
+    stateful: bool
+
+
+class State(msgspec.Struct):
+    """A container's runtime state and resource usage. `disk` and `network` are null if it is not running."""
+
+    status: str
+    status_code: int
+    disk: dict[str, Any] | None
+    memory: dict[str, int]
+    network: dict[str, Any] | None
+    pid: int
+    processes: int
+    cpu: dict[str, int]

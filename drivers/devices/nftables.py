@@ -1,0 +1,74 @@
+"""Per-device nftables tables.
+
+Each table is saved in a state file, so that it can be removed with the device and restored after a ruleset flush. In a
+shared table, each rule would have to be found again to delete it.
+"""
+
+import subprocess
+from collections.abc import Collection
+from pathlib import Path
+
+from lxdnode.drivers.errors import DriverError
+
+KIND = "table"
+"""File name prefix of a table's state file."""
+
+
+def apply(state_file: Path, table: str, chains: str) -> None:
+    """Save an nftables table to its state file and load it, replacing any existing version. Blocks.
+
+    Args:
+        table: Family and name of the table.
+
+    Raises:
+        DriverError: nftables rejected the rules.
+    """
+    state_file.write_text(f"{table}\n{chains}")
+    load(state_file)
+
+
+def find_removed(devices: Path, names: Collection[str]) -> list[Path]:
+    """Return the state files, across all containers, whose nftables table is not among the existing `names`."""
+    return [
+        state_file
+        for state_file in devices.glob(f"*/{KIND}.*")
+        if (table := _read(state_file)[0]) and table.split()[1] not in names
+    ]
+
+
+def load(state_file: Path) -> None:
+    """Load the nftables table saved in a state file. Blocks.
+
+    Raises:
+        DriverError: nftables rejected the rules.
+    """
+    table, chains = _read(state_file)
+    _run(f"{_delete_script(table)}table {table} {{\n{chains}}}\n")
+
+
+def remove(state_file: Path) -> None:
+    """Delete the nftables table saved in a state file, and then the file. Blocks.
+
+    Raises:
+        DriverError: nft failed.
+    """
+    if table := _read(state_file)[0]:
+        _run(_delete_script(table))
+    state_file.unlink(missing_ok=True)
+
+
+def _read(state_file: Path) -> tuple[str, str]:
+    """Return the table and chains from a state file. Both are "" if a power loss left the file empty."""
+    table, _, chains = state_file.read_text().partition("\n")
+    return table, chains
+
+
+def _delete_script(table: str) -> str:
+    # Declare the table first, because deleting a missing table is an error.
+    return f"table {table}\ndelete table {table}\n"
+
+
+def _run(script: str) -> None:
+    done = subprocess.run(["nft", "-f", "-"], input=script, capture_output=True, text=True)
+    if done.returncode:
+        raise DriverError(f"Failed to apply the nftables rules of a device: {done.stderr.strip()}")

@@ -1,0 +1,481 @@
+"""Attach, detach and rate-limit the network interfaces of running containers.
+
+This does for a running container what LXC does at start. All functions except `limit` block for a few milliseconds and
+must be called from a worker thread.
+"""
+
+import errno
+import os
+import secrets
+import socket
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from pyroute2 import IPRoute, NetlinkError
+
+from lxdnode.drivers.command import run
+from lxdnode.drivers.devices.device import DeviceContext
+from lxdnode.drivers.devices.nic import physical, physical_recovery
+from lxdnode.drivers.errors import DriverError, format_os_error
+from lxdnode.drivers.lxc import netlink
+from lxdnode.drivers.lxc.config_file import PHYSICAL_NIC_KIND, Nic, OriginalSettings
+from lxdnode.drivers.lxc.netlink import FULL_DUMP_MASK, Interface, KernelSocket, network_namespace
+from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.lxc.procfs import namespace_of
+from lxdnode.drivers.network import openvswitch, ports
+
+_POLICER_PRIORITY = "49152"
+"""Priority of the tc policer: after the filter of `ports.drop_link_local`, and the same as in earlier releases."""
+
+
+def exists(interface: str) -> bool:
+    """Return whether the host has an interface. Does not use /sys, which may show another network namespace."""
+    try:
+        socket.if_nametoindex(interface)
+    except OSError:
+        return False
+    return True
+
+
+def attach(nic: Nic, init: Process) -> None:
+    """Add an interface to a running container and bring it up.
+
+    Raises:
+        DriverError: The interface could not be added. Changes are rolled back.
+        OSError: A system call failed, for example because init has exited.
+    """
+    with namespace_of(init, "net") as network:
+        _attach(nic, init, network)
+
+
+def _attach(nic: Nic, init: Process, network: int) -> None:
+    try:
+        with _netlink() as ipr:
+            _CREATORS[nic.type](ipr, nic, network)
+    except NetlinkError as error:  # Nothing to roll back: an interface with either name is not ours.
+        raise DriverError(f"Failed to add interface {nic.name}: {error.args[-1]}") from None
+    try:
+        _bring_up(nic, init, network)
+    except (NetlinkError, DriverError, OSError) as error:  # Container root may already have renamed it.
+        with suppress(DriverError):
+            detach(nic, _fd_path(network))
+        raise DriverError(f"Failed to add interface {nic.name}: {error.args[-1]}") from None
+
+
+def create_pending_veth(nic: Nic) -> str:
+    """Create a veth pair for a container that is not running yet. Blocks. `detach` removes the pair.
+
+    Returns:
+        The temporary name of the container's end, which stays on the host for now.
+
+    Raises:
+        DriverError: The pair could not be created.
+    """
+    end = f"in{secrets.token_hex(4)}"
+    try:
+        with _netlink() as ipr:
+            _add_pair(ipr, nic, ifname=end)
+            _connect(ipr, nic)
+    except NetlinkError as error:
+        raise DriverError(f"Failed to create interface {nic.name}: {error.args[-1]}") from None
+    return end
+
+
+def _bring_up(nic: Nic, init: Process, network: int) -> None:
+    if nic.type == "veth":
+        with _netlink() as ipr:
+            _connect(ipr, nic)
+        fix_checksum_offload(nic, init)
+    with _netlink_in(_fd_path(network)) as inside:
+        # Avoid `if_nametoindex`: for a missing interface, it makes the kernel load the module of that name.
+        if not (found := inside.link_lookup(ifname=nic.name)):
+            raise DriverError("it was renamed or removed in the container")
+        inside.link("set", index=found[0], state="up")
+
+
+def _make_pair(ipr: Any, nic: Nic, network: int) -> None:
+    _add_pair(ipr, nic, ifname=nic.name, net_ns_fd=network)
+
+
+def _add_pair(ipr: Any, nic: Nic, **end: object) -> None:
+    mtu = int(nic.mtu) if nic.mtu else _mtu_of(ipr, nic.link)
+    extra = {"mtu": mtu} if mtu else {}
+    peer = {"address": nic.hwaddr, **end, **extra}
+    ipr.link("add", ifname=nic.host_name, kind="veth", peer=peer, **extra)
+
+
+def _mtu_of(ipr: Any, bridge: str) -> int | None:
+    """Return a bridge's MTU, which veth pairs inherit as in LXC. The bridge would drop larger packets."""
+    if not bridge:
+        return None
+    (link,) = ipr.get_links(socket.if_nametoindex(bridge))
+    return int(link.get_attr("IFLA_MTU"))
+
+
+def secure_host_end(nic: Nic) -> None:
+    """Protect the host from the container on the host end of a veth pair.
+
+    Ignores router advertisements and ICMP redirects, and adds the ingress filter if the NIC is bridged.
+
+    Raises:
+        DriverError: A setting could not be applied.
+    """
+    try:
+        ports.disable_ra_and_redirects(nic.host_name)
+        if nic.link:
+            ports.drop_link_local(nic.host_name)
+    except OSError as error:
+        raise DriverError(f"Failed to secure interface {nic.host_name}: {format_os_error(error)}") from None
+
+
+def _connect(ipr: Any, nic: Nic) -> None:
+    index = socket.if_nametoindex(nic.host_name)
+    secure_host_end(nic)
+    if nic.link:
+        ports.join(ipr, nic.link, nic.host_name, nic.vlan, filtered=nic.filtered)
+    ipr.link("set", index=index, state="up")
+
+
+def fix_checksum_offload(nic: Nic, init: Process) -> None:
+    """Disable checksum offload on a container's interface if it is on a userspace Open vSwitch bridge.
+
+    Raises:
+        DriverError: The setting could not be changed.
+    """
+    if nic.on_switch and openvswitch.is_userspace(nic.link):
+        try:
+            with namespace_of(init, "net") as network, network_namespace(_fd_path(network)):
+                openvswitch.disable_checksum_offload(nic.name)
+        except OSError as error:
+            raise DriverError(
+                f"Failed to disable checksum offload on interface {nic.name}, which may lose packets: {error.strerror}"
+            ) from None
+
+
+def find_unbridged(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list[Nic]:
+    """Return the NICs whose host end is not attached to any bridge although their parent bridge exists.
+
+    Raises:
+        DriverError: Open vSwitch could not be queried.
+    """
+    ends = [(nic, interfaces[nic.host_name]) for nic in nics if {nic.host_name, nic.link} <= interfaces.keys()]
+    alone = [nic for nic, end in ends if not end.master]
+    unseen = {bridge for bridge in {nic.link for nic in alone} if openvswitch.is_userspace(bridge)}
+    known = {port for bridge in unseen for port in openvswitch.ports(bridge)}
+    return [nic for nic in alone if nic.host_name not in known and exists(nic.host_name)]
+
+
+def rejoin(nic: Nic) -> None:
+    """Secure the host end of a veth pair and attach it to its bridge again.
+
+    Needed after the bridge was recreated, or after liblxc attached the port without the `filtered` settings.
+
+    Raises:
+        DriverError: The interface could not be attached.
+    """
+    try:
+        secure_host_end(nic)  # The previous bridge may have been an Open vSwitch bridge.
+        with _netlink() as ipr:
+            ports.join(ipr, nic.link, nic.host_name, nic.vlan, filtered=nic.filtered)
+    except (NetlinkError, OSError) as error:
+        raise DriverError(
+            f"Failed to attach interface {nic.host_name} to bridge {nic.link}: {error.args[-1]}"
+        ) from None
+
+
+def set_filtered(nic: Nic) -> None:
+    """Apply a change of `filtered` to the bridge port of a veth pair.
+
+    Raises:
+        DriverError: The port could not be changed.
+    """
+    try:
+        with _netlink() as ipr:
+            ports.set_filtered(ipr, nic.host_name, nic.filtered)
+    except (NetlinkError, OSError) as error:
+        raise DriverError(f"Cannot change the filters of interface {nic.host_name}: {error.args[-1]}") from None
+
+
+def _make_macvlan(ipr: Any, nic: Nic, network: int) -> None:
+    link = socket.if_nametoindex(nic.link)
+    extra = {"mtu": int(nic.mtu)} if nic.mtu else {}
+    ipr.link(
+        "add",
+        ifname=nic.name,
+        kind="macvlan",
+        macvlan_mode="bridge",
+        link=link,
+        address=nic.hwaddr,
+        net_ns_fd=network,
+        **extra,
+    )
+
+
+def _move_in(ipr: Any, nic: Nic, network: int) -> None:
+    with network_namespace(_fd_path(network)):
+        if exists(nic.name):
+            raise NetlinkError(errno.EEXIST, os.strerror(errno.EEXIST))
+    index = socket.if_nametoindex(nic.link)
+    (before,) = ipr.get_links(index)
+    wanted = {"address": nic.hwaddr, "mtu": int(nic.mtu or 0)}
+    changed = {key: value for key, value in wanted.items() if value}
+    was = {key: before.get_attr(f"IFLA_{key.upper()}") for key in changed}
+    try:
+        ipr.link("set", index=index, state="down")
+        for key, value in changed.items():
+            ipr.link("set", index=index, **{key: value})
+        # Rename and move in one request: the new name may already exist on the host.
+        ipr.link("set", index=index, ifname=nic.name, net_ns_fd=network)
+    except NetlinkError:
+        for key, value in was.items():
+            ipr.link("set", index=index, **{key: value})
+        ipr.link("set", index=index, state=before["state"])
+        raise
+
+
+def replace_placeholder(nic: Nic, network: int) -> None:
+    """Replace liblxc's placeholder veth pair with the physical NIC while a container starts.
+
+    The NIC takes the name of the pair's container end, so liblxc finds and configures it.
+
+    Args:
+        network: Descriptor of the container's network namespace.
+
+    Raises:
+        DriverError: The NIC could not be moved.
+        OSError: The namespace or the placeholder is not accessible.
+    """
+    peer = netlink.host_interfaces()[nic.host_name].peer
+    with network_namespace(_fd_path(network)):
+        name = socket.if_indextoname(peer)
+    remove(nic.host_name)
+    try:
+        with _netlink() as ipr:
+            _move_in(ipr, msgspec.structs.replace(nic, name=name), network)
+    except NetlinkError as error:
+        raise DriverError(f"Failed to add interface {nic.name}: {error.args[-1]}") from None
+
+
+_CREATORS = {"veth": _make_pair, "macvlan": _make_macvlan, "phys": _move_in}
+
+
+def _fd_path(network: int) -> str:
+    return f"/proc/self/fd/{network}"
+
+
+def detach_from_container(nic: Nic, init: Process) -> None:
+    """Remove an interface from a running container.
+
+    A veth pair is deleted from the host side, independently of init.
+    """
+    try:
+        with nullcontext() if nic.type == "veth" else namespace_of(init, "net") as network:
+            detach(nic, "" if network is None else _fd_path(network))
+    except OSError as error:
+        raise DriverError(f"Failed to remove interface {nic.name}: {error.strerror}") from None
+
+
+def detach(nic: Nic, namespace: str) -> None:
+    """Remove an interface from a network namespace, if it is still there. A physical NIC is restored on the host.
+
+    Args:
+        namespace: Path of the namespace, such as `/proc/4711/ns/net`.
+
+    Raises:
+        DriverError: The interface could not be removed or restored.
+    """
+    try:
+        if nic.type == "veth":
+            if exists(nic.host_name):
+                with _netlink() as ipr:
+                    ipr.link("del", index=socket.if_nametoindex(nic.host_name))
+            _remove_ovs_port(nic)
+            return
+        if nic.type == "phys":
+            nic = nic if nic.token else _guess_inside(nic, namespace)
+            physical.move_to_host(nic, namespace)
+        else:
+            with _netlink_in(namespace) as inside:
+                for index in inside.link_lookup(ifname=nic.name):
+                    inside.link("del", index=index)
+    except (NetlinkError, OSError) as error:
+        raise DriverError(f"Failed to remove interface {nic.name}: {error.args[-1]}") from None
+    restore(nic)
+
+
+def restore(nic: Nic) -> None:
+    """Clean up after a NIC has left its container: restore a physical NIC or remove an Open vSwitch port.
+
+    Raises:
+        DriverError: The cleanup failed.
+    """
+    _remove_ovs_port(nic)
+    if nic.type == "phys":
+        physical.restore(nic if nic.token else _guess_on_host(nic))
+
+
+def _guess_on_host(nic: Nic) -> Nic:
+    """Identify a physical NIC without a token on the host and return it with one.
+
+    Deletes any impostor interface that liblxc moved to the host instead.
+    """
+    try:
+        with _netlink() as ipr:
+            for link in list(ipr.get_links(ext_mask=FULL_DUMP_MASK)):
+                if physical_recovery.is_original(link, nic):
+                    nic = msgspec.structs.replace(nic, token=physical.token(socket.if_indextoname(link["index"])))
+                elif nic.identity and physical_recovery.is_impostor(link, nic):
+                    ipr.link("del", index=link["index"])
+    except NetlinkError as error:
+        raise DriverError(
+            f"Failed to remove the interface that the container substituted for {nic.link}: {error.args[-1]}"
+        ) from None
+    return nic
+
+
+def _guess_inside(nic: Nic, namespace: str) -> Nic:
+    """Identify a physical NIC without a token in a container's network namespace and return it with one.
+
+    Raises:
+        DriverError: More than one interface matches.
+    """
+    with open("/proc/thread-self/ns/net") as home, _netlink_in(namespace) as inside:
+        host = inside.get_netnsid(fd=home.fileno())["nsid"]
+        joined = (link for link in inside.get_links(ext_mask=FULL_DUMP_MASK) if _is_linked_to_netns(link, host))
+        found = [link["index"] for link in joined if physical_recovery.identity(link) == nic.identity]
+        if len(found) > 1:
+            raise DriverError(
+                f"Cannot move interface {nic.link} back to the host: the container has an indistinguishable interface"
+            )
+        return msgspec.structs.replace(nic, token=physical.token(socket.if_indextoname(found[0]))) if found else nic
+
+
+def _remove_ovs_port(nic: Nic) -> None:
+    """Remove a NIC's Open vSwitch port, which would otherwise outlive the interface."""
+    if nic.type == "veth" and nic.link and openvswitch.is_switch(nic.link):
+        openvswitch.remove_port(nic.link, nic.host_name)
+
+
+def save_physical(plug: DeviceContext, nic: Nic, *, is_card: bool) -> Nic:
+    """Save the current state of a physical NIC, and return the NIC with that state.
+
+    Args:
+        is_card: Whether the SR-IOV code has already saved the address and MTU.
+    """
+    with _netlink() as ipr:
+        (link,) = ipr.get_links(socket.if_nametoindex(nic.link))
+    before = (
+        None
+        if is_card
+        else OriginalSettings(link.get_attr("IFLA_ADDRESS"), link.get_attr("IFLA_MTU"), link["state"] == "up")
+    )
+    nic = msgspec.structs.replace(nic, identity=physical_recovery.identity(link), before=before)
+    return physical.prepare(nic, plug.state_path(PHYSICAL_NIC_KIND, nic.link))
+
+
+def _is_linked_to_netns(link: Any, network: int | None) -> bool:
+    """Return whether an interface's parent or peer is in the namespace with ID `network` (None for its own).
+
+    Always true for hardware interfaces, which have neither.
+    """
+    return link.get_attr("IFLA_LINK") is None or link.get_attr("IFLA_LINK_NETNSID") == network
+
+
+def find_vlan(parent: str, number: int) -> str | None:
+    """Return the name of the host's VLAN interface on `parent` with the given ID, or None."""
+    with _netlink() as ipr:
+        above = socket.if_nametoindex(parent)
+        for link in ipr.get_links(kind="vlan"):
+            info = link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_DATA")
+            is_on_parent = link.get_attr("IFLA_LINK") == above and _is_linked_to_netns(link, None)
+            if is_on_parent and info.get_attr("IFLA_VLAN_ID") == number:
+                return str(link.get_attr("IFLA_IFNAME"))
+    return None
+
+
+def create_vlan(parent: str, number: int) -> str:
+    """Create the VLAN interface `PARENT.NUMBER` and return its name.
+
+    Raises:
+        DriverError: The interface could not be created.
+    """
+    name = f"{parent}.{number}"
+    try:
+        with _netlink() as ipr:
+            ipr.link("add", ifname=name, kind="vlan", link=socket.if_nametoindex(parent), vlan_id=number)
+            Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").write_text("1")
+            ipr.link("set", index=socket.if_nametoindex(name), state="up")
+    except NetlinkError as error:
+        raise DriverError(f"Failed to create VLAN {number} on {parent}: {error.args[-1]}") from None
+    return name
+
+
+def has_address(interface: str) -> bool:
+    """Return whether a host interface has an IP address of global scope."""
+    with _netlink() as ipr:
+        return any(any(ipr.get_addr(index=index, scope=0)) for index in ipr.link_lookup(ifname=interface))
+
+
+def remove(interface: str) -> None:
+    """Delete a host interface if it exists.
+
+    Raises:
+        DriverError: The interface could not be deleted.
+    """
+    try:
+        with _netlink() as ipr:
+            for index in ipr.link_lookup(ifname=interface):
+                ipr.link("del", index=index)
+    except NetlinkError as error:
+        raise DriverError(f"Failed to remove interface {interface}: {error.args[-1]}") from None
+
+
+async def limit(interface: str, ingress: int, egress: int) -> None:
+    """Set bandwidth limits on the host end of a veth pair, using a tc HTB class and a policer.
+
+    Args:
+        ingress: Bits per second to the container, or 0 for no limit.
+        egress: Bits per second from the container, or 0 for no limit.
+
+    Raises:
+        DriverError: tc failed.
+    """
+    policer = ("dev", interface, "parent", "ffff:0", "protocol", "all", "pref", _POLICER_PRIORITY)
+    for args in (("qdisc", "del", "dev", interface, "root"), ("filter", "del", *policer)):
+        with suppress(DriverError):  # Usually no limit is set.
+            await _tc(*args)
+    try:
+        if ingress:
+            await _tc("qdisc", "add", "dev", interface, "root", "handle", "1:0", "htb", "default", "10")
+            rate = ("htb", "rate", f"{ingress}bit")
+            await _tc("class", "add", "dev", interface, "parent", "1:0", "classid", "1:10", *rate)
+        if egress:
+            await _tc("qdisc", "replace", "dev", interface, "handle", "ffff:0", "ingress")
+            match = ("u32", "match", "u32", "0", "0")
+            police = ("police", "rate", f"{egress}bit", "burst", "1024k", "mtu", "64kb", "drop")
+            await _tc("filter", "add", *policer, *match, *police)
+    except DriverError as error:
+        raise DriverError(f"Failed to set bandwidth limits on {interface}: {error}") from None
+
+
+async def _tc(*args: str) -> None:
+    await run("tc", *args)
+
+
+@contextmanager
+def _netlink() -> Iterator[Any]:
+    with IPRoute() as ipr:
+        yield ipr
+
+
+@contextmanager
+def _netlink_in(namespace: str) -> Iterator[Any]:
+    """Open a netlink connection in a container's network namespace.
+
+    Uses our own socket class, because pyroute2 does not verify that replies come from the kernel.
+    """
+    with network_namespace(namespace), KernelSocket() as own, IPRoute(use_socket=own) as ipr:
+        yield ipr

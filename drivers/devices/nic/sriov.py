@@ -1,0 +1,208 @@
+"""Allocate SR-IOV virtual functions (VFs) and InfiniBand interfaces to containers.
+
+The original settings of each allocated interface are saved in a state file in the container's device directory. Moving
+the interface is left to the NIC hotplug code. /sys reflects the network namespace in which it was mounted, but is the
+only source that maps adapters to interfaces.
+"""
+
+import json
+import shutil
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from lxdnode.drivers.devices.device import DeviceContext, escape_name
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc import netlink
+
+KIND = "card"
+"""File name prefix of an allocated interface's state file."""
+NO_ADDRESS = "00:00:00:00:00:00"
+_INTERFACES = Path("/sys/class/net")
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_INTERFACE_TIMEOUT = 10.0
+"""Seconds to wait for an interface to be created by its driver or to return from a container's namespace."""
+_lock = threading.Lock()
+"""Held from the search for a free interface until its allocation is recorded."""
+
+
+class VfSettings(msgspec.Struct, frozen=True):
+    """Settings that an SR-IOV adapter enforces on a VF. An all-zero `hwaddr` allows any MAC address."""
+
+    hwaddr: str = NO_ADDRESS
+    vlan: int = 0
+    spoofcheck: bool = False
+
+
+class VirtualFunction(msgspec.Struct, frozen=True):
+    """An SR-IOV virtual function, identified by its parent interface (`card`) and its index."""
+
+    card: str
+    number: int
+
+
+class SavedInterface(msgspec.Struct, frozen=True):
+    """Original state of an interface that was passed to a container.
+
+    Attributes:
+        boot: Boot ID of the host when the state was saved.
+        device: Path of the hardware device in /sys.
+        port: Port number on that device.
+        settings: Original VF settings, if the interface is a virtual function.
+    """
+
+    boot: str
+    device: Path
+    port: str
+    name: str
+    hwaddr: str
+    mtu: int
+    function: VirtualFunction | None = None
+    settings: VfSettings = VfSettings()
+
+
+def allocate_vf(plug: DeviceContext, card: str, *, may_enable: bool) -> tuple[VirtualFunction, str]:
+    """Allocate a free virtual function and return it with its interface name. Blocks.
+
+    Args:
+        card: Name of the parent interface.
+        may_enable: Enable all VFs of the adapter if none is enabled yet.
+
+    Raises:
+        DriverError: The parent does not support SR-IOV or has no free VF.
+    """
+    device = _INTERFACES / card / "device"
+    if not (device / "sriov_totalvfs").exists():
+        raise DriverError(f"Parent device '{card}' doesn't support SR-IOV")
+    with _lock:
+        if may_enable and not _read(device / "sriov_numvfs"):
+            _enable(card, device)
+        _ip_link_set(card, "up")  # Intel adapters pass no VF traffic until the parent is up.
+        for function, interface in _find_free(plug, card):
+            save_interface(plug, interface, function)
+            return function, interface
+    enabled, possible = _read(device / "sriov_numvfs"), _read(device / "sriov_totalvfs")
+    more = f" ({enabled} of {possible} possible VFs are enabled)" if enabled < possible else ""
+    raise DriverError(f"All virtual functions of sriov device '{card}' seem to be in use{more}")
+
+
+def save_interface(plug: DeviceContext, interface: str, function: VirtualFunction | None = None) -> None:
+    """Save the settings of an interface before it is passed to a container. Blocks."""
+    shown, directory = netlink.host_interfaces()[interface], _INTERFACES / interface
+    settings = _settings(function) if function else VfSettings()
+    place = (directory / "device").resolve(), _port(directory), interface
+    lent = SavedInterface(_BOOT_ID.read_text(), *place, shown.hwaddr, shown.mtu, function, settings)
+    plug.state_path(KIND, interface).write_bytes(msgspec.json.encode(lent, enc_hook=str))
+
+
+def _find_free(plug: DeviceContext, card: str) -> Iterator[tuple[VirtualFunction, str]]:
+    """Yield the VFs whose interface is on the host, unallocated and not used by the host itself."""
+    lent = {path.name.rpartition(".")[2] for path in plug.directory.parent.glob(f"*/{KIND}.*")}
+    interfaces, wanted = netlink.host_interfaces(), plug.entry.get("host_name")
+    device = _INTERFACES / card / "device"
+    for number in range(_read(device / "sriov_numvfs")):
+        found = interfaces.get(_find(device / f"virtfn{number}"))
+        if found is None or escape_name(found.name) in lent or wanted not in (None, "", found.name):
+            continue
+        if not found.master and all(one.scope == "link" for one in found.addresses):
+            yield VirtualFunction(card, number), found.name
+
+
+def _enable(card: str, device: Path) -> None:
+    """Enable all VFs of an adapter and wait until udev has named their interfaces."""
+    total = (device / "sriov_totalvfs").read_text()
+    try:
+        (device / "sriov_numvfs").write_text(total)
+    except OSError as error:
+        raise DriverError(f"Failed to enable virtual functions on parent device '{card}': {error.strerror}") from None
+    _wait(lambda: all(_find(device / f"virtfn{number}") for number in range(int(total))))
+    if shutil.which("udevadm"):
+        subprocess.run(["udevadm", "settle", "--timeout=10"], capture_output=True)
+
+
+def set_hwaddr(interface: str, hwaddr: str) -> None:
+    """Set an interface's hardware address, which may have any length. Blocks."""
+    _ip_link_set(interface, "address", hwaddr)
+
+
+def apply(function: VirtualFunction, settings: VfSettings) -> None:
+    """Set the VLAN, spoof check and MAC address of a virtual function. Blocks."""
+    values = {"vlan": str(settings.vlan), "spoofchk": "on" if settings.spoofcheck else "off", "mac": settings.hwaddr}
+    for key, value in values.items():
+        done = _ip("link", "set", "dev", function.card, "vf", str(function.number), key, value)
+        # Not every adapter supports every setting, so ignore a failure to turn one off.
+        if done.returncode and value not in ("0", "off", NO_ADDRESS):
+            message = f"Failed to set {key} {value} on virtual function {function.number} of {function.card}"
+            raise DriverError(f"{message}: {done.stderr.strip()}")
+
+
+def restore_interface(state_file: Path) -> None:
+    """Restore an interface's original settings after it left a container, and delete its state file. Blocks.
+
+    Raises:
+        DriverError: The interface could not be restored. The state file is kept.
+    """
+    data = state_file.read_bytes()  # May be empty after a power loss.
+    if data:
+        lent = msgspec.json.decode(data, type=SavedInterface, dec_hook=lambda kind, value: kind(value))
+        if lent.boot == _BOOT_ID.read_text():
+            _restore(lent)
+    state_file.unlink()
+
+
+def _restore(lent: SavedInterface) -> None:
+    _wait(lambda: _find(lent.device, lent.port) in netlink.host_interfaces())
+    interface = _find(lent.device, lent.port)
+    if not interface:
+        raise DriverError(f"Interface {lent.name} has not returned from its container to the host")
+    if lent.function:
+        apply(lent.function, VfSettings())  # Otherwise the adapter rejects the original address.
+    _ip_link_set(interface, "down")
+    _ip_link_set(interface, "name", lent.name, "address", lent.hwaddr, "mtu", str(lent.mtu))
+    if lent.function:
+        apply(lent.function, lent.settings)
+
+
+def _find(device: Path, port: str = "0") -> str:
+    """Return the host interface of a hardware device, or "" if it is in a container or has no driver."""
+    return next((path.name for path in (device / "net").glob("*") if _port(path) == port), "")
+
+
+def _port(interface: Path) -> str:
+    """Return an interface's port number. Several ports can share one device in /sys."""
+    return (interface / "dev_port").read_text().strip()
+
+
+def _settings(function: VirtualFunction) -> VfSettings:
+    """Return the current settings of a virtual function."""
+    shown: list[dict[str, Any]] = json.loads(_ip("-j", "link", "show", "dev", function.card).stdout)
+    for one in shown[0].get("vfinfo_list", []):
+        if one["vf"] == function.number:
+            vlan = next((entry.get("vlan", 0) for entry in one.get("vlan_list", [])), 0)
+            return VfSettings(one.get("address", NO_ADDRESS), vlan, one.get("spoofchk", False))
+    return VfSettings()
+
+
+def _ip_link_set(interface: str, *args: str) -> None:
+    done = _ip("link", "set", "dev", interface, *args)
+    if done.returncode:
+        raise DriverError(f"Failed to set {' '.join(args)} on interface {interface}: {done.stderr.strip()}")
+
+
+def _ip(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["ip", *args], capture_output=True, text=True)
+
+
+def _read(file: Path) -> int:
+    return int(file.read_text())
+
+
+def _wait(condition: Callable[[], bool]) -> None:
+    end = time.monotonic() + _INTERFACE_TIMEOUT
+    while not condition() and time.monotonic() < end:
+        time.sleep(0.05)

@@ -1,0 +1,86 @@
+"""Pause a container start until the daemon has secured its veth pairs.
+
+After creating each pair, and before any container code runs, liblxc runs a hook that waits for the daemon on two FIFOs.
+This module implements the daemon's side.
+"""
+
+import os
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from io import FileIO
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.devices.nic import hotplug
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc.config_file import Configuration, Nic
+from lxdnode.drivers.network import openvswitch
+
+_PID_BYTES = 32
+"""Bytes to read for a PID, which is written atomically."""
+
+
+@asynccontextmanager
+async def serve_start_barrier(configuration: Configuration) -> AsyncIterator[None]:
+    """Serve the start barrier while the `async with` block starts a container.
+
+    Each veth pair that liblxc creates is secured, or replaced by the physical NIC that it stands in for. A start
+    outside this block fails.
+
+    Raises:
+        DriverError: A pair could not be prepared. The start has failed and liblxc has removed the pair.
+    """
+    pairs = [part for part in configuration.parts if isinstance(part, Nic) and part.starts_as_pair]
+    failures: list[Exception] = []  # The first failure is the root cause.
+
+    async def serve(made: FileIO, guarded: FileIO) -> None:
+        with guarded:  # A hook that is still waiting then reads EOF and fails.
+            try:
+                await _prepare_pairs(pairs, made, guarded)
+            except (DriverError, OSError) as error:
+                failures.append(DriverError(f"Failed to start container {configuration.name}: {error}"))
+
+    with _pipe(configuration.barrier_fifos[0]) as made, _pipe(configuration.barrier_fifos[1]) as guarded:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serve, made, guarded)
+            try:
+                yield
+            except Exception as error:  # Keep the nursery from wrapping it in an ExceptionGroup.
+                failures.append(error)
+            nursery.cancel_scope.cancel()
+    if failures:
+        raise failures[0]
+
+
+async def _prepare_pairs(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> None:
+    """Prepare each veth pair as liblxc creates it, which is in configuration order."""
+    for nic in pairs:
+        await trio.lowlevel.wait_readable(made)
+        await trio.to_thread.run_sync(_prepare_pair, nic, made.read(_PID_BYTES), guarded)
+
+
+def _prepare_pair(nic: Nic, init: bytes, guarded: FileIO) -> None:
+    if nic.type == "phys":
+        # The PID is stable: the monitor is waiting for us and reaps nothing.
+        with open(f"/proc/{int(init)}/ns/net", "rb") as network:
+            hotplug.replace_placeholder(nic, network.fileno())
+    elif nic.filtered:
+        hotplug.rejoin(nic)  # Also secures the port, which liblxc added with default settings.
+    else:
+        hotplug.secure_host_end(nic)
+    if nic.on_switch:
+        openvswitch.add_port(nic.link, nic.host_name, nic.vlan)
+    guarded.write(os.fsencode(nic.host_name) + b"\n")
+
+
+@contextmanager
+def _pipe(path: Path) -> Iterator[FileIO]:
+    """Create and open a new FIFO. Processes of an earlier start may still have the old one open."""
+    path.unlink(missing_ok=True)
+    os.mkfifo(path, 0o600)
+    try:
+        with FileIO(path, "r+") as pipe:
+            yield pipe
+    finally:
+        path.unlink(missing_ok=True)

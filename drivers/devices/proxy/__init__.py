@@ -1,0 +1,1 @@
+"""Proxy devices: the forwarding process and the NAT rules."""

@@ -1,0 +1,92 @@
+"""Record and delete the conntrack entries of a proxy device with `nat=true`.
+
+The kernel keeps translating an active connection after its NAT rule is removed. Entries are deleted over raw netlink:
+pyroute2 would take a minute for a table that a container has filled, and `conntrack --delete` rereads the table for
+each port. Connection marks are avoided because the host's routing and firewalls use them.
+"""
+
+import re
+import socket
+import struct
+import subprocess
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from lxdnode.drivers.lxc.netlink import attribute
+
+logger = structlog.get_logger(__name__)
+KIND = "flows"
+"""File name prefix of the state file that describes a proxy's connections."""
+_ENTRY = re.compile(r"^.*? src=(\S+) dst=(\S+) sport=(\d+) dport=(\d+) (?:.*?zone(?:-orig)?=(\d+))?", re.MULTILINE)
+"""Matches the original addresses and ports of a conntrack entry, and its zone if it has one."""
+_NETFILTER, _DELETE, _REQUEST = 12, 0x102, 0x1
+_ORIGINAL, _ZONE = 0x8001, 18
+_ADDRESSES, _PORTS = 0x8001, 0x8002
+_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+_BATCH_SIZE = 256
+"""Netlink requests per datagram."""
+
+
+class _Flows(msgspec.Struct):
+    """Filter for connections to `host` (empty for any) and `ports` that were translated to `target`."""
+
+    protocol: str
+    host: str
+    ports: frozenset[int]
+    target: str
+
+
+def record(state_file: Path, protocol: str, host: str, ports: Iterable[int], target: str) -> None:
+    """Write a state file that identifies a proxy's connections: to `host` ("" for any) and `ports`, translated to
+    `target`.
+    """
+    state_file.write_bytes(msgspec.json.encode(_Flows(protocol, host, frozenset(ports), target)))
+
+
+def flush(state_file: Path) -> None:
+    """Delete the conntrack entries that a state file describes, and then the file. Blocks.
+
+    Failures are only logged, so that they do not prevent removing the device.
+    """
+    try:
+        # Truncated by a full disk or power loss, in which case no connections exist.
+        with suppress(msgspec.DecodeError):
+            _delete_entries(msgspec.json.decode(state_file.read_bytes(), type=_Flows))
+    except (OSError, subprocess.CalledProcessError) as error:
+        message = (
+            "failed to close the connections of a removed proxy device: install conntrack and use it to delete them"
+        )
+        logger.warning(message, note=str(state_file), error=str(error))
+    state_file.unlink(missing_ok=True)
+
+
+def _delete_entries(flows: _Flows) -> None:
+    """Delete the matching conntrack entries over netlink.
+
+    Replies are not read: the deletion is complete when `send` returns, and they only report entries that were already
+    gone.
+    """
+    filters = ["--dst-nat", "--proto", flows.protocol, "--reply-src", flows.target]
+    filters += ["--orig-dst", flows.host] if flows.host else []
+    listed = subprocess.run(["conntrack", "--dump", *filters], capture_output=True, text=True, check=True).stdout
+    requests = (_delete_request(flows.protocol, one) for one in _ENTRY.finditer(listed) if int(one[4]) in flows.ports)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETFILTER) as kernel:
+        while some := b"".join(islice(requests, _BATCH_SIZE)):
+            kernel.send(some)
+
+
+def _delete_request(protocol: str, listed: re.Match[str]) -> bytes:
+    """Build the netlink request that deletes one conntrack entry (linux/netfilter/nfnetlink_conntrack.h)."""
+    family, first = (socket.AF_INET6, 3) if ":" in listed[1] else (socket.AF_INET, 1)
+    source, target = (socket.inet_pton(family, text) for text in listed.group(1, 2))
+    sent_from, sent_to, zone = (struct.pack("!H", int(text or 0)) for text in listed.group(3, 4, 5))
+    addresses = attribute(first, source) + attribute(first + 1, target)
+    ports = attribute(1, bytes([_PROTOCOLS[protocol]])) + attribute(2, sent_from) + attribute(3, sent_to)
+    body = attribute(_ORIGINAL, attribute(_ADDRESSES, addresses) + attribute(_PORTS, ports))
+    body += attribute(_ZONE, zone) if listed[5] else b""
+    return struct.pack("=IHHIIB3x", 20 + len(body), _DELETE, _REQUEST, 0, 0, family) + body

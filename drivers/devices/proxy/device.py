@@ -1,0 +1,152 @@
+"""The `proxy` device type: forwards connections between the host and a container."""
+
+import re
+from ipaddress import ip_address
+from typing import Literal
+
+from lxdnode.drivers.config import Key, boolean, integer, is_true
+from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part, escape_name
+from lxdnode.drivers.devices.proxy import nat
+from lxdnode.drivers.devices.proxy.forkproxy import Forward
+from lxdnode.drivers.devices.proxy.relay import Address
+from lxdnode.drivers.devices.unix import parse_mode
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.idmap import to_host
+
+_ADDRESS = re.compile(r"(?P<host>\[[^\]]+\]|[^:]*):(?P<ports>[0-9,-]+)")
+
+
+def parse(text: str) -> list[Address]:
+    """Parse a proxy address such as `tcp:10.0.0.1:80,90-92`, `udp:[::1]:53`, `unix:/path` or `unix:@abstract`.
+
+    Returns:
+        One address per port.
+
+    Raises:
+        ValueError: The address is malformed.
+    """
+    kind, _, rest = text.partition(":")
+    if kind == "unix":
+        return [Address("unix", rest, 0)]
+    if kind not in ("tcp", "udp"):
+        raise ValueError(f"Unknown connection type '{kind}'")
+    match = _ADDRESS.fullmatch(rest)
+    if match is None:
+        raise ValueError(f"Invalid address '{text}'")
+    protocol: Literal["tcp", "udp"] = "tcp" if kind == "tcp" else "udp"
+    host = match["host"].strip("[]")
+    return [Address(protocol, host, port) for part in match["ports"].split(",") for port in _range(part)]
+
+
+def _range(text: str) -> range:
+    first, dash, last = text.partition("-")
+    if not first.isdigit() or (dash and not last.isdigit()) or (dash and int(last) < int(first)):
+        raise ValueError(f"Invalid port range {text}")
+    found = range(int(first), int(last if dash else first) + 1)
+    if found.stop > 65536:
+        raise ValueError(f"Invalid port range {text}")
+    return found
+
+
+def _check(device: Device) -> None:
+    for name in ("listen", "connect"):
+        if not device.get(name):
+            raise ValueError(f'Proxy device entry is missing the required "{name}" property.')
+    if device.get("bind", "") not in ("", "host", "container"):
+        raise ValueError('Invalid binding side given. Must be "host" or "container".')
+    listen, connect = parse(device["listen"]), parse(device["connect"])
+    for name, addresses in (("listen", listen), ("connect", connect)):
+        _require_ip_address(name, addresses[0])
+    if len(connect) > len(listen) or (len(connect) not in (1, len(listen))):
+        raise ValueError("Cannot map a single port to multiple ports")
+    has_file = listen[0].protocol == "unix" and not listen[0].host.startswith("@")
+    if not has_file and any(device.get(key) for key in ("uid", "gid", "mode")):
+        raise ValueError("Only proxy devices for non-abstract unix sockets can carry uid, gid, or mode properties")
+    if is_true(device.get("proxy_protocol")) and connect[0].protocol != "tcp":
+        raise ValueError("The PROXY header can only be sent to tcp servers")
+    _check_nat(device, listen[0], connect[0])
+
+
+def _require_ip_address(key: str, address: Address) -> None:
+    """Reject host names in a proxy address. It would be ambiguous whether the host or the container resolves them."""
+    if address.protocol == "unix" or not address.host:
+        return
+    try:
+        ip_address(address.host)
+    except ValueError:
+        raise ValueError(f'Invalid value for device option "{key}": Not an IP address "{address.host}"') from None
+
+
+def _check_nat(device: Device, listen: Address, connect: Address) -> None:
+    if not is_true(device.get("nat")):
+        return
+    if device.get("bind") != "host":
+        raise ValueError("Only host-bound proxies can use NAT")
+    if listen.protocol != connect.protocol or listen.protocol == "unix":
+        raise ValueError(f"Proxying {listen.protocol} <-> {connect.protocol} is not supported when using NAT")
+    if not connect.host:
+        raise ValueError("NIC IP doesn't match proxy target IP")
+    if listen.host and ip_address(listen.host).version != ip_address(connect.host).version:
+        raise ValueError("Proxying between IPv4 and IPv6 is not supported when using NAT")
+
+
+def nat_target(device: Device) -> str | None:
+    """Return the container address that a NAT proxy forwards to, or None if the proxy does not use NAT."""
+    return parse(device["connect"])[0].host if is_true(device.get("nat")) else None
+
+
+def _start(plug: DeviceContext) -> list[Part]:
+    device = plug.entry
+    listen, connect = parse(device["listen"]), parse(device["connect"])
+    connect = connect * len(listen) if len(connect) == 1 else connect
+    if nat_target(device) is not None:
+        nat.apply(plug, listen, connect)
+        return []
+    if listen[0].protocol == "udp" and connect[0].protocol != "udp":
+        raise DriverError("Proxying from udp to non-udp protocol is not supported")
+    is_inside = device.get("bind") == "container"
+    maps = [plug.idmap, ()] if is_inside else [(), plug.idmap]
+    owner = to_host(maps[0], _number(device, "uid"), _number(device, "gid"))
+    drop = to_host(maps[1], _number(device, "security.uid"), _number(device, "security.gid"))
+    return [
+        Forward(
+            listen=listen,
+            connect=connect,
+            is_inside=is_inside,
+            owner=owner,
+            mode=parse_mode(device["mode"], device["listen"]) if device.get("mode") else None,
+            drop=drop if device.get("security.uid") or device.get("security.gid") else None,
+            says_who=is_true(device.get("proxy_protocol")),
+            file=plug.directory / f"proxy.{escape_name(plug.name)}.pid",
+            pools=plug.pools,
+        )
+    ]
+
+
+def _number(device: Device, key: str) -> int:
+    return int(device.get(key) or 0)
+
+
+PROXY = DeviceType(
+    "proxy",
+    (
+        Key("listen", doc="`tcp:ADDRESS:PORTS`, `udp:ADDRESS:PORTS`, `unix:/PATH` or `unix:@NAME`"),
+        Key("connect", doc="Target address, in the format of `listen`, with one port or as many as `listen`"),
+        Key("bind", default="host", doc="The side that listens: host or container"),
+        Key("uid", integer, extension="proxy_unix_dac_properties"),
+        Key("gid", integer, extension="proxy_unix_dac_properties"),
+        Key("mode", extension="proxy_unix_dac_properties"),
+        Key(
+            "nat",
+            boolean,
+            "false",
+            extension="proxy_nat",
+            doc="Forward with kernel NAT to the static address of a bridged NIC",
+        ),
+        Key("proxy_protocol", boolean, "false"),
+        Key("security.uid", integer, default="0", extension="unix_priv_drop"),
+        Key("security.gid", integer, default="0", extension="unix_priv_drop"),
+    ),
+    _check,
+    _start,
+)

@@ -1,0 +1,128 @@
+"""Start commands in running containers, send them signals and collect their exit status."""
+
+import contextlib
+import os
+import signal
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.cgroup import ContainerCgroups
+from lxdnode.drivers.lxc.forkserver.client import Channel, ForkServer
+from lxdnode.drivers.lxc.process import Process
+
+_LEAF = ".lxc"
+"""The cgroup v2 leaf for attached commands. A cgroup that delegates controllers cannot contain processes."""
+UNKNOWN_STATUS = -1
+"""Exit status of a command whose exit was not observed."""
+
+
+class Command:
+    """A command running in a container. Closing it releases its descriptors but does not kill it."""
+
+    def __init__(self, channel: Channel, pid: int, pidfd: int) -> None:
+        self._channel = channel
+        self.pid = pid
+        self._pidfd = pidfd
+
+    async def wait(self) -> int:
+        """Wait for the command and return its exit status as a shell would.
+
+        That is 128 + N for signal N, 127 if not found and 126 if not executable. Returns -1 if the exit was not
+        observed.
+        """
+        try:
+            status = int(await self._channel.receive())
+        except DriverError:
+            return UNKNOWN_STATUS
+        code = os.waitstatus_to_exitcode(status)
+        return code if code >= 0 else 128 - code
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the command. Does nothing if it has exited or the signal number is invalid."""
+        if number in signal.valid_signals():
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self._pidfd, number)
+
+    def close(self) -> None:
+        """Release the command's descriptors without killing it."""
+        self._channel.close()
+        os.close(self._pidfd)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+async def attach(
+    spawner: ForkServer,
+    directory: Path,
+    name: str,
+    command: Sequence[str],
+    streams: tuple[int, int, int],
+    *,
+    init: Process,
+    groups: ContainerCgroups,
+    configuration: Path,
+    environment: Mapping[str, str],
+    working_directory: str = "/",
+    user: int = 0,
+    group: int = 0,
+) -> Command:
+    """Start a command in a running container.
+
+    If the streams are one terminal, it becomes the controlling terminal. A command that does not exist exits with 127.
+
+    Args:
+        directory: LXC path that contains the container `name`.
+        streams: Descriptors for stdin, stdout and stderr.
+        init: The container's init, whose namespaces are joined.
+        groups: The cgroups to join.
+        configuration: LXC configuration file that the container was started with. It sets the resource limits.
+        environment: The command's complete environment.
+        user: UID inside the container.
+        group: GID inside the container.
+
+    Raises:
+        DriverError: The command could not be started.
+    """
+    if not init.alive:  # Its PID and liblxc's command socket may have been reused.
+        raise DriverError(f"Cannot run a command in {name}: the container has stopped")
+    if not groups.name:  # The command would stay in the host's cgroups.
+        raise DriverError(f"Cannot run a command in {name}: the container's cgroups are unknown")
+    try:
+        channel, pid = await spawner.open(
+            "attach",
+            *streams,
+            init.pidfd,
+            path=str(directory),
+            name=name,
+            init=init.pid,
+            tasks=[f"{group}/tasks" for group in groups.v1_paths],
+            leaf=groups.v2_path and f"{groups.v2_path}/{_LEAF}",
+            configuration=str(configuration),
+            command=list(command),
+            environment=dict(environment),
+            directory=working_directory,
+            user=user,
+            group=group,
+        )
+    except DriverError as error:
+        raise DriverError(f"Cannot run a command in {name}: {_process_limit_reason(groups) or error}") from None
+    return Command(channel, int(pid), channel.take_descriptor())
+
+
+def _process_limit_reason(groups: ContainerCgroups) -> str:
+    """Return an explanation if the container has reached its process limit, which liblxc does not
+    report, or else "".
+    """
+    now, limit = groups.read("pids", "pids.current") or "", groups.read("pids", "pids.max") or ""
+    if not (now.isdigit() and limit.isdigit() and int(now) >= int(limit)):
+        return ""
+    return f"the container has reached limits.processes ({limit}). Raise the limit or stop some processes"

@@ -1,0 +1,374 @@
+"""Generate a container's LXC configuration file from already resolved values.
+
+The workarounds for liblxc 5 are here too: explicit cgroup names, limits by cgroup version, and the stop hook.
+"""
+
+import os
+import shlex
+import sys
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.cgroup import Layout, Setting
+from lxdnode.drivers.linux.idmap import IdMap, of_process
+
+HOST_MOUNTS = (
+    "/dev/fuse",
+    "/dev/net/tun",
+    "/proc/sys/fs/binfmt_misc",
+    "/sys/firmware/efi/efivars",
+    "/sys/fs/pstore",
+    "/sys/kernel/debug",
+    "/sys/kernel/security",
+)
+"""Host paths that are mounted into every container if they exist, as in LXD."""
+_FUSE_CONNECTIONS = "/sys/fs/fuse/connections"
+"""The owner of a FUSE mount can abort it here, and containers share UIDs, so they could abort each other's mounts. An
+empty tmpfs is mounted instead, because systemd expects a mount.
+"""
+_PRIVILEGED_DROPS = "sys_time sys_module sys_rawio"
+_POLICY_DROPS = "mac_admin mac_override"
+"""Capabilities that are also dropped unless the container has its own AppArmor namespace."""
+_DEFAULT_DEVICE_RULES = (
+    "c *:* m",
+    "b *:* m",
+    *(f"c {numbers} rwm" for numbers in ("1:3", "1:5", "1:7", "1:8", "1:9", "5:0", "5:1", "5:2", "136:*", "10:229")),
+    "c 10:200 rwm",
+)
+"""Default device cgroup rules: allow any mknod, and access to null, zero, full, random, urandom, tty, console, ptmx,
+pts, fuse and tun. Without them, a node shipped in an image would give access to that host device.
+"""
+
+_START_BARRIER = (
+    '3<>{guarded} 4<{guarded} 3<&-; echo "$LXC_PID" 1<>{made} && read -r port <&4 && test "$port" = {port} #'
+)
+"""Start barrier that LXC runs after creating a veth pair, before any container code. It writes init's PID to one FIFO
+and fails unless the other returns the name of the host end. Both are first opened read-write, so that nothing blocks if
+the daemon is gone. LXC prepends `exec` and appends arguments, so only one shell is needed.
+"""
+
+PHYSICAL_NIC_KIND = "lent"
+"""File name prefix of the state files of physical NICs, which are stored next to `stopped`."""
+_RETURN_HOOK = (
+    f'for note in "$0"/{PHYSICAL_NIC_KIND}.*; do test -e "$note" && '
+    'exec env PYTHONPATH="$2" "$1" -P -m lxdnode.drivers.devices.nic.physical "$0" "$LXC_NET_NS"; done; true'
+)
+"""Stop hook that returns physical NICs to the host while liblxc still holds the network namespace."""
+
+_STOP_HOOK = (
+    'read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
+    'test "${stat##* }" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
+)
+"""Post-stop hook that records whether the container stopped or asked for a reboot.
+
+It fails on a reboot, so that liblxc exits and the daemon starts the container with its current configuration.
+
+After a CRIU restore, liblxc always reports a stop, but it has not reaped init yet. The last field of the zombie's
+/proc/PID/stat is then 1 (SIGHUP) for a reboot, see reboot(2). The hook is inline shell, which starts fastest.
+"""
+
+_LINE_TERMINATORS = "\n\r\0"
+"""Characters that end a configuration line for liblxc. NUL ends the entire file."""
+
+_MAX_CGROUPS = 4096
+"""Maximum cgroups per container, out of the host's 65,535. cgroup v1 has no such setting."""
+PAYLOAD_PREFIX = "lxd-node.payload."
+"""Name prefix of containers' cgroups."""
+
+
+class OriginalSettings(msgspec.Struct, frozen=True):
+    """Original settings of a physical NIC, saved before it is passed to a container."""
+
+    hwaddr: str
+    mtu: int
+    is_up: bool
+
+
+class Nic(msgspec.Struct, frozen=True, tag_field="part"):
+    """A network interface of a container.
+
+    Attributes:
+        name: Interface name in the container.
+        host_name: Name of the veth pair's host end.
+        link: For veth, the bridge to attach to, or "". For macvlan, the parent. For phys, the host interface itself.
+        identity: Fingerprint that identifies a physical NIC without a token.
+        before: Original settings of a physical NIC.
+        on_switch: Whether `link` is an Open vSwitch bridge, which LXC is not told about.
+        vlan: VLAN tag on the bridge, or 0.
+        filtered: Whether the NIC may only send from its own address.
+        names: Original alternative names of a physical NIC, or None if an earlier release did not record them.
+        number: Original interface index of a physical NIC, or 0.
+        token: Tamper-proof identifier of a physical NIC.
+        settings: Further original settings, as returned by `netlink.settings`.
+    """
+
+    name: str
+    host_name: str
+    link: str
+    hwaddr: str
+    mtu: str = ""
+    type: Literal["veth", "macvlan", "phys"] = "veth"
+    identity: str = ""
+    before: OriginalSettings | None = None
+    on_switch: bool = False
+    vlan: int = 0
+    filtered: bool = False
+    names: tuple[bytes, ...] | None = None
+    number: int = 0
+    token: str = ""
+    settings: bytes = b""
+
+    @property
+    def starts_as_pair(self) -> bool:
+        """Whether LXC creates a veth pair for this NIC.
+
+        A physical NIC also starts as a placeholder pair, which the daemon replaces. Otherwise LXC would move back
+        whichever interface has the NIC's index when the container stops.
+        """
+        return self.type == "veth" or bool(self.token)
+
+
+class Mount(msgspec.Struct, frozen=True, tag_field="part"):
+    """A mount of a host path into a container.
+
+    Attributes:
+        path: Mount point in the container.
+        options: Mount options such as `("bind", "ro")`. With `optional`, no mount point is created and failure is
+            ignored.
+        owns_target: Whether the mount point is deleted on unmount.
+        locked: Whether a start mounts it read-only in a way that container root cannot undo, like hotplugged mounts.
+    """
+
+    source: Path
+    path: str
+    options: tuple[str, ...] = ("bind",)
+    owns_target: bool = False
+    locked: bool = False
+
+
+class Access(msgspec.Struct, frozen=True, tag_field="part"):
+    """A device cgroup rule such as `c 1:5 rwm`.
+
+    Attributes:
+        source: The hotplugged host node that the rule is tied to, if any.
+        inode: Inode of that node, since another device may reuse its name and numbers.
+    """
+
+    rule: str
+    source: str = ""
+    inode: int = 0
+
+
+Part = Nic | Mount | Access
+"""One element that a device contributes to a container's LXC configuration."""
+
+
+def has_device_rules(layout: Layout) -> bool:
+    """Return whether device cgroup rules can be set on this host.
+
+    A daemon in a user namespace cannot set any. Its containers inherit the rules of the enclosing container.
+    """
+    has_controller = not layout.hierarchies or layout.version("devices") is not None
+    return has_controller and not of_process(os.getpid())
+
+
+def device_rules(configuration: "Configuration") -> Iterable[str]:
+    """Return all device cgroup rules of a container: the defaults and those of its devices."""
+    return (*_DEFAULT_DEVICE_RULES, *(part.rule for part in configuration.parts if isinstance(part, Access)))
+
+
+def is_default_rule(rule: str) -> bool:
+    """Return whether a device cgroup rule such as `c 1:5 rwm` is already covered by every container's defaults."""
+    kind, numbers, _ = rule.split()
+    every = f"{kind} {numbers.partition(':')[0]}:* rwm"
+    return f"{kind} {numbers} rwm" in _DEFAULT_DEVICE_RULES or every in _DEFAULT_DEVICE_RULES
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """Everything needed to start a container.
+
+    Attributes:
+        group: Base name of the cgroups, unique on this host.
+        lxc_log: Log file of liblxc.
+        console: Console log file.
+        stopped: File in which the post-stop hook records a stop or reboot.
+        stage: Directory for the staging mount.
+        idmap: ID map. Empty for a privileged container.
+        idmapped: Whether the root file system is unshifted on disk and uses an ID-mapped mount.
+        apparmor: AppArmor label, or "" without AppArmor.
+        own_policy: Whether the container may load its own AppArmor profiles.
+        mount_hook: Program that modifies the root file system before the start.
+    """
+
+    name: str
+    rootfs: Path
+    group: str
+    lxc_log: Path
+    console: Path
+    stopped: Path
+    stage: Path
+    idmap: IdMap = ()
+    idmapped: bool = False
+    readonly: bool = False
+    nesting: bool = False
+    architecture: str = os.uname().machine
+    seccomp: Path | None = None
+    apparmor: str = ""
+    own_policy: bool = False
+    mount_hook: Path | None = None
+    raw: str = ""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    kernel_limits: Mapping[str, str] = field(default_factory=dict)
+    sysctls: Mapping[str, str] = field(default_factory=dict)
+    limits: tuple[Setting, ...] = ()
+    parts: tuple[Part, ...] = ()
+
+    @property
+    def barrier_fifos(self) -> tuple[Path, Path]:
+        """Paths of the start barrier's two FIFOs: to the daemon and from the daemon."""
+        return self.stopped.with_name("made"), self.stopped.with_name("guarded")
+
+
+def render(configuration: Configuration, layout: Layout) -> str:
+    """Return the text of a container's LXC configuration file.
+
+    Raises:
+        DriverError: A value contains a line break.
+    """
+    lines = [
+        *_base(configuration),
+        *([f"lxc.hook.mount = {configuration.mount_hook}"] if configuration.mount_hook else []),
+        *_rootfs(configuration),
+        *_security(configuration, layout),
+        *(f"lxc.environment = {name}={value}" for name, value in configuration.environment.items()),
+        *(f"lxc.prlimit.{name} = {value}" for name, value in configuration.kernel_limits.items()),
+        *(f"lxc.sysctl.{name} = {value}" for name, value in configuration.sysctls.items()),
+        *_limits(configuration.limits, layout),
+        *_nics((part for part in configuration.parts if isinstance(part, Nic)), configuration.barrier_fifos),
+        *_mounts(part for part in configuration.parts if isinstance(part, Mount)),
+    ]
+    for line in lines:
+        if any(end in line for end in _LINE_TERMINATORS):
+            raise DriverError(f"LXC configuration values cannot contain line breaks: {line!r}")
+    return "\n".join([*lines, *configuration.raw.splitlines()]) + "\n"
+
+
+def _base(configuration: Configuration) -> Iterable[str]:
+    container, monitor, pivot = cgroup_names(configuration.group)
+    yield f"lxc.log.file = {configuration.lxc_log}"
+    yield "lxc.log.level = warn"
+    yield f"lxc.uts.name = {configuration.name}"
+    yield f"lxc.arch = {configuration.architecture}"
+    yield "lxc.autodev = 1"
+    yield "lxc.tty.max = 0"
+    yield "lxc.pty.max = 1024"
+    yield f"lxc.console.logfile = {configuration.console}"
+    # Use two rotating 128 KiB log files as the ring buffer. liblxc's own buffer is lost on stop, and the Python binding
+    # cannot read it.
+    yield "lxc.console.size = auto"
+    yield "lxc.console.rotate = 1"
+    # Use exact names, so that leftovers can be removed before a start. With a common prefix, liblxc leaks `lxc.pivot`
+    # at each stop and adds a suffix (NAME-1) after an aborted start.
+    yield f"lxc.cgroup.dir.container = {container}"
+    yield f"lxc.cgroup.dir.monitor = {monitor}"
+    yield f"lxc.cgroup.dir.monitor.pivot = {pivot}"
+    yield "lxc.hook.version = 1"
+    places = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
+    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, places))}"
+    yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
+
+
+def cgroup_names(group: str) -> tuple[str, str, str]:
+    """Return the names of a container's payload, monitor and pivot cgroups. None may exist before a start."""
+    return (PAYLOAD_PREFIX + group, f"lxd-node.monitor.{group}", f"lxd-node.pivot.{group}")
+
+
+def _rootfs(configuration: Configuration) -> Iterable[str]:
+    yield f"lxc.rootfs.path = dir:{configuration.rootfs}"
+    if configuration.readonly:
+        yield "lxc.rootfs.options = ro"
+    yield from (f"lxc.idmap = {line}" for entry in configuration.idmap for line in entry.lxc())
+    for path in HOST_MOUNTS:
+        if Path(path).exists():
+            kind = "dir" if Path(path).is_dir() else "file"
+            yield f"lxc.mount.entry = {path} {path[1:]} none rbind,create={kind},optional 0 0"
+    if Path(_FUSE_CONNECTIONS).exists():
+        yield f"lxc.mount.entry = none {_FUSE_CONNECTIONS[1:]} tmpfs ro,optional 0 0"
+
+
+def _security(configuration: Configuration, layout: Layout) -> Iterable[str]:
+    if configuration.apparmor:
+        yield f"lxc.apparmor.profile = {configuration.apparmor}"
+    groups = "cgroup:rw:force" if configuration.nesting else "cgroup:mixed"
+    if configuration.idmap:
+        yield f"lxc.mount.auto = proc:rw sys:rw {groups}"
+    else:
+        yield f"lxc.mount.auto = proc:mixed sys:mixed {groups}"
+        yield f"lxc.cap.drop = {_PRIVILEGED_DROPS}"
+        if not configuration.own_policy:
+            yield f"lxc.cap.drop = {_POLICY_DROPS}"
+    if has_device_rules(layout):
+        prefix = "lxc.cgroup" if layout.version("devices") == 1 else "lxc.cgroup2"
+        yield f"{prefix}.devices.deny = a"
+        yield from (f"{prefix}.devices.allow = {rule}" for rule in device_rules(configuration))
+    if configuration.nesting:
+        yield "lxc.mount.entry = proc dev/.lxc/proc proc create=dir,optional 0 0"
+        yield "lxc.mount.entry = sys dev/.lxc/sys sysfs create=dir,optional 0 0"
+    if configuration.seccomp:
+        yield f"lxc.seccomp.profile = {configuration.seccomp}"
+        # Otherwise no filter is applied if the daemon itself has one, as in a container.
+        yield "lxc.seccomp.allow_nesting = 1"
+
+
+def _limits(limits: Iterable[Setting], layout: Layout) -> Iterable[str]:
+    """Yield limits in the form of each controller's cgroup version. liblxc silently ignores the other
+    version's keys.
+    """
+    for setting in limits:
+        version = layout.version(setting.controller)
+        if version:
+            yield f"lxc.cgroup{'' if version == 1 else '2'}.{setting.file} = {setting.value}"
+    if not layout.hierarchies:
+        yield f"lxc.cgroup2.cgroup.max.descendants = {_MAX_CGROUPS}"
+
+
+def _nics(nics: Iterable[Nic], gate: Iterable[Path]) -> Iterable[str]:
+    made, guarded = (shlex.quote(str(pipe)) for pipe in gate)
+    number = -1
+    for number, nic in enumerate(nics):
+        values = {
+            "type": "veth" if nic.starts_as_pair else nic.type,
+            "flags": "up",
+            "link": "" if nic.on_switch or nic.token else nic.link,
+            "name": nic.name,
+            "hwaddr": nic.hwaddr,
+            "mtu": nic.mtu,
+        }
+        if nic.starts_as_pair:
+            values["veth.pair"] = nic.host_name
+            values["script.up"] = _START_BARRIER.format(made=made, guarded=guarded, port=shlex.quote(nic.host_name))
+        elif nic.type == "macvlan":
+            values["macvlan.mode"] = "bridge"
+        yield from (f"lxc.net.{number}.{key} = {value}" for key, value in values.items() if value)
+    if number < 0:
+        yield "lxc.net.0.type = empty"
+
+
+def _mounts(mounts: Iterable[Mount]) -> Iterable[str]:
+    for mount in sorted(mounts, key=lambda mount: mount.path):
+        options = mount.options
+        if "optional" not in options:
+            options = (*options, f"create={'dir' if mount.source.is_dir() else 'file'}")
+        source, target = (_escape(text) for text in (str(mount.source), mount.path.lstrip("/")))
+        yield f"lxc.mount.entry = {source} {target} none {','.join(options)} 0 0"
+
+
+def _escape(text: str) -> str:
+    """Escape a path for use in an fstab entry."""
+    return "".join(f"\\{ord(c):03o}" if c in " \t\n\\" else c for c in text)

@@ -1,0 +1,135 @@
+"""Attach to and resize a running container's console, and read its log. Only one client can attach at a time."""
+
+import os
+import re
+import stat
+from collections.abc import AsyncIterator, Hashable
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc import blocking_io, terminal
+from lxdnode.drivers.lxc.containers import RunningContainer
+from lxdnode.drivers.lxc.forkserver.client import ForkServer
+from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.lxc.procfs import root_of
+
+LOG_SIZE = 128 * 2**10
+"""Bytes of console log to keep, the same as LXD's ring buffer."""
+
+
+@dataclass(frozen=True)
+class Console:
+    """An attached console. Sending to `input` blocks once some tens of kilobytes are unread in the container."""
+
+    output: trio.abc.ReceiveStream
+    input: trio.abc.SendStream
+
+
+@asynccontextmanager
+async def attach(
+    spawner: ForkServer, directory: Path, running: RunningContainer, container: Hashable
+) -> AsyncIterator[Console]:
+    """Attach to a container's console.
+
+    Output is read through the liblxc monitor. Input bypasses the monitor, which would stop serving requests while it
+    waits for a reader.
+
+    Args:
+        container: Key that selects the container's thread limiter.
+
+    Raises:
+        DriverError: The console is unavailable or already in use.
+    """
+    channel, _ = await spawner.open("console", path=str(directory), name=running.name)
+    with closing(channel):
+        async with trio.lowlevel.FdStream(channel.take_descriptor()) as screen:
+            master = await trio.to_thread.run_sync(_take_master, running.monitor, screen.fileno())
+            try:
+                async with trio.lowlevel.FdStream(os.dup(master)) as keyboard:
+                    yield Console(screen, keyboard)
+            finally:
+                await blocking_io.close(container, master)  # The last close waits for the container's processes.
+
+
+def _take_master(monitor: Process, proxy: int) -> int:
+    """Duplicate the monitor's console PTY master and make it non-blocking for both processes.
+
+    The console is the monitor's first PTY other than `proxy`, the one that it created for this session. `raw.lxc` can
+    add more.
+
+    Raises:
+        DriverError: The container is not running or the descriptor cannot be obtained.
+    """
+    try:
+        ours = _terminal_of(Path(f"/proc/self/fdinfo/{proxy}"))
+        masters = {_terminal_of(file): int(file.name) for file in Path(f"/proc/{monitor.pid}/fdinfo").iterdir()}
+        others = [found for found in masters if found and found != ours]
+        if not others:
+            raise DriverError("Container is not running")
+        master = monitor.get_fd(masters[min(others)])
+    except OSError as error:
+        raise DriverError(f"Failed to get the console from the liblxc monitor: {error.strerror}") from None
+    # Never restored: a session that ends late must not let the next one block the daemon.
+    os.set_blocking(master, False)
+    return master
+
+
+def _terminal_of(fdinfo: Path) -> tuple[int, int] | None:
+    """Return (PTY index, mount ID) if a descriptor is a PTY master, or else None."""
+    with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
+        if found := re.search(rb"^mnt_id:\t(\d+)$.*^tty-index:\t(\d+)$", fdinfo.read_bytes(), re.M | re.S):
+            return int(found[2]), int(found[1])
+    return None
+
+
+def resize(init: Process, width: int, height: int) -> None:
+    """Set the size of a container's console, which sends SIGWINCH to its foreground process. Blocks.
+
+    The size is set on /dev/console in the container, because liblxc does not forward it. Nothing is done if that is not
+    a PTY.
+    """
+    with suppress(OSError), root_of(init) as root, root.open_path("/dev/console") as found:
+        status = os.fstat(found)
+        if not stat.S_ISCHR(status.st_mode) or os.major(status.st_rdev) not in _PTY_MAJORS:
+            return
+        slave = os.open(f"/proc/self/fd/{found}", os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            terminal.resize(slave, width, height)
+        finally:
+            os.close(slave)
+
+
+_PTY_MAJORS = range(136, 144)
+"""Major device numbers of pseudo-terminals."""
+
+
+def read_log(file: Path) -> bytes:
+    """Return the last `LOG_SIZE` bytes of the console log, including the rotated file.
+
+    Raises:
+        FileNotFoundError: The container has never run.
+    """
+    current = file.read_bytes()
+    former = _rotated_log(file)
+    before = former.read_bytes() if former.exists() else b""
+    return (before + current)[-LOG_SIZE:]
+
+
+def clear_log(file: Path) -> None:
+    """Truncate the console log and delete the rotated file. liblxc continues writing at the new end.
+
+    Raises:
+        DriverError: The log is not a regular file.
+    """
+    if not stat.S_ISREG(file.lstat().st_mode):
+        raise DriverError("The console log is not a regular file")
+    _rotated_log(file).unlink(missing_ok=True)
+    os.truncate(file, 0)
+
+
+def _rotated_log(file: Path) -> Path:
+    return file.with_name(file.name + ".1")

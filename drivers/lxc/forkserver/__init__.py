@@ -1,0 +1,1 @@
+"""The fork server, a helper process that makes all calls to liblxc."""

@@ -1,0 +1,419 @@
+"""Fork server: a small single-threaded process that makes all liblxc calls, each in a forked child.
+
+A request that hangs blocks only its own child. `main` expects a seqpacket socket as stdin and exits on EOF.
+
+Each message on the socket passes file descriptors: first a stream socket, the channel, and then any that the request
+needs. The request is a marshalled dict on the channel, terminated by a shutdown. Replies are lines of the form `NAME
+VALUE`.
+
+Imports are minimal, using the C modules behind `lxc`, `signal` and `socket`, because every fork copies them. A command
+takes four forks, at 0.5 ms of CPU each instead of 1.3 ms.
+"""
+
+from __future__ import annotations
+
+import _signal as signal
+import _socket as socket
+import ctypes
+import gc
+import marshal
+import os
+import select
+import sys
+
+import _lxc as lxc
+
+from lxdnode.drivers.lxc.forkserver import attach_checks, reset_process
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from typing import Any
+
+    Request = dict[str, Any]
+    Answer = Callable[..., None]
+
+MAX_DESCRIPTORS = 5
+"""Descriptors per request: the channel, stdin, stdout, stderr and init's pidfd."""
+
+PATIENCE = 5
+"""Seconds that an idle child waits for another request after running a command."""
+
+_BUSY, _IDLE, _DISCONNECTED = b"t", b"w", b"g"
+_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
+_CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
+_GO = b"go"
+_NOT_RUN = 126
+_PTRACE_DETACH = 17
+_libc = ctypes.CDLL(None)
+
+
+def main() -> None:
+    """Run the fork server, keeping one idle child ready for the next request, until the daemon disconnects.
+
+    Children are forked in advance because a fork takes a third of a command's time. Each receives its request directly
+    and reports that it is busy.
+    """
+    requests = socket.socket(fileno=os.dup(0))
+    os.dup2(os.open(os.devnull, os.O_RDWR), 0)  # Children must not pass our socket on.
+    reset_process.reset()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Let the kernel reap our children.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The daemon handles Ctrl-C in its terminal.
+    _check_interposer()
+    gc.freeze()  # Garbage collection in a child would write to, and so copy, every shared page.
+    own = os.getpid()
+    poll = select.poll()
+    waits: dict[int, bool] = {}  # Whether each child is idle, by its pipe.
+    while True:
+        if not any(waits.values()):
+            reading, writing = os.pipe()
+            if os.fork() == 0:
+                _worker_loop(requests, writing, own)
+            os.close(writing)
+            waits[reading] = True
+            poll.register(reading, select.POLLIN)
+        for reading, _ in poll.poll():
+            message = os.read(reading, 1)
+            if message == _DISCONNECTED:
+                return
+            waits[reading] = message == _IDLE
+            if not message:
+                del waits[reading]
+                poll.unregister(reading)
+                os.close(reading)
+
+
+def _check_interposer() -> None:
+    """Exit unless `interposer.c` is loaded, and keep it out of the hooks and tools that liblxc executes."""
+    # The dynamic linker only prints a warning when it cannot load a library from LD_PRELOAD.
+    if not hasattr(_libc, "lxd_node_guard_exec"):
+        sys.exit("The liblxc interposer was not loaded. Reinstall lxd-node")
+    os.close(int(os.path.basename(os.environ.pop("LD_PRELOAD"))))  # noqa: PTH119 - pathlib slows down each fork
+
+
+def _worker_loop(requests: socket.socket, report: int, spawner: int) -> None:
+    """Serve requests in a child process. An idle child dies with the fork server; a busy one does not.
+
+    After running a command, the child waits briefly for another request, to reuse the pages that it has copied. After
+    any other request it exits.
+    """
+    while True:
+        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != spawner:  # The fork server exited before the prctl call.
+            os._exit(1)
+        data, ancillary, _, _ = requests.recvmsg(1, socket.CMSG_SPACE(4 * MAX_DESCRIPTORS), socket.MSG_CMSG_CLOEXEC)
+        signal.alarm(0)
+        _libc.prctl(_PR_SET_PDEATHSIG, 0)
+        os.write(report, _BUSY if data else _DISCONNECTED)
+        if not data or not _serve([fd for _, _, rights in ancillary for fd in memoryview(rights).cast("i")]):
+            os._exit(0)
+        signal.alarm(PATIENCE)  # No request is lost on exit: the client resends one that was not read.
+        os.write(report, _IDLE)
+
+
+def _serve(descriptors: Sequence[int]) -> bool:
+    """Serve one request, and return whether this process is still clean enough to serve another."""
+    channel = socket.socket(fileno=descriptors[0])
+
+    def answer(name: str, value: object = "", *passed: int) -> None:
+        line = f"{name} {value}".replace("\n", " ").encode() + b"\n"
+        rights = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in passed)
+        channel.sendmsg([line], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)] if passed else [])
+
+    try:
+        for number in (signal.SIGCHLD, signal.SIGINT):  # Otherwise every init and command would inherit SIG_IGN.
+            signal.signal(number, signal.SIG_DFL)
+        reset_process.new_session_keyring()
+        with open(descriptors[0], "rb", closefd=False) as file:
+            request = marshal.load(file) | {"channel": descriptors[0]}
+        _ACTIONS[request["action"]](request, descriptors[1:], answer)
+    except BaseException as error:  # The daemon waits for a reply, whatever the error.
+        answer("error", f"{type(error).__name__}: {error}")
+        return False
+    channel.close()
+    return request["action"] == "attach" and not _has_children()
+
+
+def _has_children() -> bool:
+    """Return whether this process has children, which a command can create with CLONE_PARENT.
+
+    Its container cannot stop until they are reaped, which the host's init does once this process exits.
+    """
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _container(request: Request) -> Any:
+    return lxc.Container(request["name"], request["path"])
+
+
+def _start(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    """Start a container from its configuration file and reply with init's PID. Failure details are in its log."""
+    _libc.lxd_node_guard_exec()
+    container = _container(request)
+    if not container.load_config(request["configuration"]):
+        answer("error", f"liblxc rejected the configuration {request['configuration']}")
+    elif not container.start():
+        answer("error", "liblxc failed to start the container")
+    else:
+        answer("pid", container.init_pid)
+
+
+def _version(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    answer("version", lxc.get_version())
+
+
+def _check(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    """Check whether liblxc can parse the configuration lines in the passed file."""
+    if not lxc.Container("check", "/nowhere").load_config(f"/proc/self/fd/{descriptors[0]}"):
+        answer("error", "liblxc rejected the configuration lines")
+    else:
+        answer("done")
+
+
+def _attach(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    """Run a command in a container. Reply with its PID and pidfd, and later with its wait status.
+
+    An intermediate child in the container's cgroups starts it. When that child exits, the command is reparented to this
+    process.
+    """
+    _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    reading, writing = os.pipe()
+    child, inside = _fork_into(request["leaf"])
+    if child == 0:
+        _spawn_command(request, descriptors, writing, inside)
+    for descriptor in (writing, *descriptors):
+        os.close(descriptor)  # Otherwise the daemon would never see EOF on the command's output.
+    begun = os.read(reading, 4096).decode()
+    os.close(reading)
+    os.waitpid(child, 0)
+    if not begun.isdigit():
+        answer("error", begun or "the helper process that starts the command was killed")
+        return
+    pidfd = os.pidfd_open(int(begun))
+    answer("pid", begun, pidfd)
+    os.close(pidfd)
+    answer("status", _wait_for_command(int(begun)))
+
+
+def _wait_for_command(command: int) -> int:
+    """Wait for a command to exit and return its wait status.
+
+    Any of its threads can make this process its tracer (PTRACE_TRACEME). Such threads must be detached and reaped, or
+    neither the command nor the container can exit.
+    """
+    while True:
+        pid, status = os.wait()
+        if os.WIFSTOPPED(status):
+            number = os.WSTOPSIG(status)
+            _libc.ptrace(_PTRACE_DETACH, pid, None, ctypes.c_long(0 if number == signal.SIGTRAP else number))
+        elif pid == command:
+            return status
+
+
+def _fork_into(leaf: str | None) -> tuple[int, bool]:
+    """Fork directly into the v2 cgroup `leaf` if possible.
+
+    Moving a process afterwards costs an RCU grace period of 5 to 20 ms, which delays all other cgroup moves too.
+
+    Returns:
+        The child's PID (0 in the child), and whether the child needs no further move.
+    """
+    if leaf is None:
+        return os.fork(), True
+    _libc.mkdir(os.fsencode(leaf), 0o755)  # It may already exist.
+    group = os.open(leaf, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    if os.stat("cgroup.freeze", dir_fd=group).st_uid != os.getuid():
+        os.close(group)
+        return os.fork(), False  # Container root created it, and could freeze or kill us before the exec.
+    arguments = (ctypes.c_uint64 * 11)(_CLONE_INTO_CGROUP, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, 0, 0, group)
+    child = _libc.syscall(_CLONE3, arguments, ctypes.sizeof(arguments))
+    os.close(group)
+    return (child, True) if child >= 0 else (os.fork(), False)
+
+
+def _spawn_command(request: Request, descriptors: Sequence[int], report: int, inside: bool) -> None:
+    """Start the command and write its PID, or an error message, to the descriptor `report`. Never returns."""
+    try:
+        reset_process.close_all_but(report, *descriptors)  # The request socket grants root access to the host.
+        os.setsid()  # A signal to a process group (`kill 0`) would reach its members in all containers.
+        os.write(report, b"%d" % _start_command(request, descriptors, inside))
+    except Exception as error:
+        os.write(report, (getattr(error, "strerror", None) or str(error)).encode())
+    finally:
+        os._exit(0)
+
+
+def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -> int:
+    """Start a command in a container and return its PID.
+
+    The command inherits this process's cgroups if `inside` is set; otherwise liblxc moves it. liblxc also makes a
+    terminal on the streams the controlling terminal of a new session.
+    """
+    flags = lxc.LXC_ATTACH_DEFAULT
+    if inside:
+        flags &= ~lxc.LXC_ATTACH_MOVE_TO_CGROUP
+        for tasks in request["tasks"]:
+            file = os.open(tasks, os.O_WRONLY | os.O_CLOEXEC)
+            os.write(file, b"0")  # A thread that moves only itself needs no grace period, unlike with `cgroup.procs`.
+            os.close(file)
+    # Otherwise container root could ptrace us before the exec and take our descriptors.
+    _libc.prctl(_PR_SET_DUMPABLE, 0)
+    container = _container(request)
+    container.load_config(request["configuration"])  # Only for the resource limits, so a failure is ignored.
+    # Use the requested environment, not the one from the container's start.
+    container.clear_config_item("lxc.environment")
+    # Otherwise liblxc checks the container's /proc to see if a filter is needed, which container root can fake.
+    container.set_config_item("lxc.seccomp.allow_nesting", "1")
+    if (wanted := attach_checks.namespaces(request["init"])) is None:
+        raise ChildProcessError("the container's init, or its main thread, has exited")
+    gate, opener = os.pipe()
+    *streams, init = descriptors
+    pid = _enter(
+        container,
+        request | {"gate": gate, "dropped": attach_checks.dropped_capabilities(request["init"])},
+        streams,
+        flags,
+    )
+    # We may have been delayed until init exited and its PID was reused.
+    if attach_checks.namespaces(pid) == wanted and attach_checks.is_alive(init):
+        os.write(opener, _GO)
+    return pid
+
+
+def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: int) -> int:
+    """Create a process in the container that runs `_exec_command`, and return its PID."""
+    stdin, stdout, stderr = descriptors
+    # The binding forks without PyOS_BeforeFork. From Python 3.13 on, the child then aborts when it releases locks that
+    # were never acquired (https://github.com/lxc/python3-lxc/issues/35).
+    ctypes.pythonapi.PyOS_BeforeFork()
+    pid: int = container.attach(
+        _exec_command,
+        request,
+        stdin=stdin,
+        stdout=stdout,
+        stderr=stderr,
+        attach_flags=flags,
+        env_policy=lxc.LXC_ATTACH_CLEAR_ENV,
+        extra_env_vars=[f"{name}={value}" for name, value in request["environment"].items()],
+        initial_cwd="/",
+        uid=request["user"],
+        gid=request["group"],
+    )
+    ctypes.pythonapi.PyOS_AfterFork_Parent()
+    if pid < 0:
+        raise ChildProcessError("liblxc failed to attach to the container")
+    return pid
+
+
+def _exec_command(request: Request) -> None:
+    """Exec the command once the parent confirms that this process has init's namespaces.
+
+    The working directory is entered here, with no descriptors open. liblxc would enter it as host root, and a symlink
+    could lead to /root or /proc/self/fd.
+
+    No exception may escape: printing it would make Python read source files and import codecs from the container.
+    """
+    status = _NOT_RUN
+    try:
+        reset_process.close_all_but(request["gate"])
+        if os.read(request["gate"], len(_GO)):
+            if attach_checks.has_any(request["dropped"]):
+                raise PermissionError(
+                    "it would have capabilities that the container's init lacks. Restart the container"
+                )
+            _libc.chdir(os.fsencode(request["directory"]))  # On failure stay in `/`, as in LXD.
+            status = lxc.attach_run_command((request["command"][0], request["command"]))
+        else:
+            os.write(2, b"The command is not run: the container's init has just left its namespaces\n")
+    except Exception as error:
+        os.write(2, f"The command is not run: {error!r}\n".encode())
+    finally:
+        os._exit(status)
+
+
+def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    """Open a container's console and reply with its PTY, which stays valid until the channel is closed."""
+    container = _container(request)
+    if not container.running:
+        answer("error", "Container is not running")
+        return
+    try:
+        master = container.console_getfd(0)
+    except ValueError:
+        answer("error", "Cannot open the console: it is in use by another client")
+        return
+    answer("terminal", "", master)
+    poll = select.poll()
+    poll.register(request["channel"], 0)  # Wait for a hang-up only. The channel is already at EOF.
+    poll.poll()
+    _release_console(master)
+
+
+def _release_console(master: int) -> None:
+    """Disconnect from a console, draining it until the monitor closes its end.
+
+    A monitor that is blocked writing to it would not notice the disconnect and would stop serving requests.
+    """
+    reset_process.close_all_but(master)  # Closes the socket to the monitor, which the binding does not expose.
+    os.set_blocking(master, True)
+    try:
+        while os.read(master, 65536):
+            continue
+    finally:
+        os._exit(0)
+
+
+def _set_cgroup_item(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    """Set a cgroup item of a running container, or its cgroup v2 equivalent, through liblxc."""
+    signal.alarm(request["seconds"])  # After the timeout, the rule may no longer be wanted.
+    if not _container(request).set_cgroup_item(request["file"], request["value"]):
+        answer("error", f"liblxc failed to set {request['file']} to {request['value']}")
+    else:
+        answer("done")
+
+
+def _lock(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    """Reply with a copy of a detached mount whose flags are locked."""
+    from lxdnode.drivers.lxc import locked_mounts  # Imported here because no other request needs it.
+
+    answer("locked", "", locked_mounts.lock(descriptors[0], request["pid"]))
+
+
+def _dump(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    from lxdnode.drivers.lxc.criu import command as criu_command
+
+    criu_command.dump(request["arguments"], request["socket"], descriptors[0], lambda: answer("dumped"))
+    answer("done")
+
+
+def _predump(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    from lxdnode.drivers.lxc.criu import command as criu_command
+
+    criu_command.predump(request["arguments"])
+    answer("done")
+
+
+def _restore(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+    from lxdnode.drivers.lxc.criu import command as criu_command
+
+    keys = ("arguments", "state", "folder", "console", "owner", "ends", "alike", "script")
+    criu_command.restore(*(request[word] for word in keys))
+    answer("pid", _container(request).init_pid)
+
+
+_ACTIONS: dict[str, Callable[[Request, Sequence[int], Answer], None]] = {
+    "version": _version,
+    "start": _start,
+    "check": _check,
+    "attach": _attach,
+    "console": _console,
+    "group": _set_cgroup_item,
+    "lock": _lock,
+    "dump": _dump,
+    "predump": _predump,
+    "restore": _restore,
+}

@@ -1,0 +1,89 @@
+"""Read a running container's CPU, memory and network usage from its cgroups and network namespace.
+
+Reading the files directly takes 0.1 ms, compared with 3 ms through liblxc.
+"""
+
+from dataclasses import dataclass, field
+
+from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout
+from lxdnode.drivers.lxc.containers import RunningContainer
+from lxdnode.drivers.lxc.netlink import Interface, interfaces_of
+from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.lxc.procfs import namespace_of
+
+_MICROSECOND = 1000
+
+
+@dataclass(frozen=True)
+class Usage:
+    """Resource usage of a container: CPU time in nanoseconds (-1 if unknown), memory in bytes, and process count.
+
+    Swap is 0 if the kernel does not account for it.
+    """
+
+    cpu: int = -1
+    memory: int = 0
+    memory_peak: int = 0
+    swap: int = 0
+    swap_peak: int = 0
+    processes: int = 0
+    interfaces: list[Interface] = field(default_factory=list)
+
+
+def read(running: RunningContainer, layout: Layout) -> Usage:
+    """Return a container's current resource usage. Blocks briefly; call from a worker thread."""
+    groups = running.groups
+    memory = _memory_v1(groups) if layout.version("memory") == 1 else _memory_v2(groups)
+    return Usage(
+        cpu=_cpu(groups, layout),
+        memory=memory[0],
+        memory_peak=memory[1],
+        swap=memory[2],
+        swap_peak=memory[3],
+        processes=_processes(groups, layout),
+        interfaces=_interfaces(running.init),
+    )
+
+
+def _interfaces(init: Process) -> list[Interface]:
+    try:
+        with namespace_of(init, "net") as network:
+            return interfaces_of(f"/proc/self/fd/{network}")
+    except (FileNotFoundError, ProcessLookupError):  # Init is exiting, or its main thread has exited.
+        return []
+
+
+def _number(groups: ContainerCgroups, controller: str, file: str) -> int | None:
+    text = groups.read(controller, file)
+    return int(text) if text and text.isdigit() else None
+
+
+def _cpu(groups: ContainerCgroups, layout: Layout) -> int:
+    if layout.version("cpuacct") == 1:
+        usage = _number(groups, "cpuacct", "cpuacct.usage")
+        return -1 if usage is None else usage
+    for line in (groups.read("", "cpu.stat") or "").splitlines():
+        name, _, value = line.partition(" ")
+        if name == "usage_usec":
+            return int(value) * _MICROSECOND
+    return -1
+
+
+def _memory_v1(groups: ContainerCgroups) -> tuple[int, int, int, int]:
+    usage = _number(groups, "memory", "memory.usage_in_bytes") or 0
+    peak = _number(groups, "memory", "memory.max_usage_in_bytes") or 0
+    both = _number(groups, "memory", "memory.memsw.usage_in_bytes")
+    both_peak = _number(groups, "memory", "memory.memsw.max_usage_in_bytes")
+    return usage, peak, max((both or usage) - usage, 0), max((both_peak or peak) - peak, 0)
+
+
+def _memory_v2(groups: ContainerCgroups) -> tuple[int, int, int, int]:
+    files = ("memory.current", "memory.peak", "memory.swap.current", "memory.swap.peak")
+    usage, peak, swap, swap_peak = (_number(groups, "memory", file) or 0 for file in files)
+    return usage, peak, swap, swap_peak
+
+
+def _processes(groups: ContainerCgroups, layout: Layout) -> int:
+    if layout.version("pids"):
+        return _number(groups, "pids", "pids.current") or 0
+    return len((groups.read("cpuacct", "cgroup.procs") or "").split())

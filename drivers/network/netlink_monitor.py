@@ -1,0 +1,61 @@
+"""Subscribe to netlink notifications about interfaces and nftables rules.
+
+Subscribers learn only that something changed, and must query the current state themselves.
+"""
+
+import errno
+import socket
+import struct
+from collections.abc import AsyncIterator
+
+import trio
+
+_LINKS, _ADDRESSES = 0x1, 0x10 | 0x100
+_NETFILTER, _TABLES = 12, 0x40
+_SUBSYSTEM = 10
+"""nftables subsystem ID, in the high byte of the message type."""
+_RULES = frozenset({2, 3, 5, 6, 8})
+"""Message types for table deletion and for chain and rule changes. Set elements change too often to watch."""
+_BYTES = 65_536
+
+
+async def watch_links() -> AsyncIterator[None]:
+    """Yield whenever an interface or IP address is added, removed or changed."""
+    async for _ in _subscribe(socket.NETLINK_ROUTE, _LINKS | _ADDRESSES):
+        yield
+
+
+async def watch_rules() -> AsyncIterator[None]:
+    """Yield whenever nftables chains or rules change, including those of iptables-nft."""
+    async for data in _subscribe(_NETFILTER, _TABLES):
+        if not data or not _RULES.isdisjoint(_message_types(data)):
+            yield
+
+
+async def _subscribe(protocol: int, groups: int) -> AsyncIterator[bytes]:
+    """Yield each netlink notification packet, or b"" if some were lost, which also indicates a change."""
+    with trio.socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as sock:
+        await sock.bind((0, groups))
+        while True:
+            try:
+                data = await sock.recv(_BYTES)
+            except OSError as error:
+                ignore_overflow(error)
+                data = b""
+            yield data
+
+
+def _message_types(data: bytes) -> set[int]:
+    found: set[int] = set()
+    while len(data) >= 16:
+        length, kind = struct.unpack_from("=IH", data)
+        if kind >> 8 == _SUBSYSTEM:
+            found.add(kind & 0xFF)
+        data = data[max(length + 3 & ~3, 16) :]
+    return found
+
+
+def ignore_overflow(error: OSError) -> None:
+    """Re-raise a netlink receive error unless it is ENOBUFS, which only means that notifications were lost."""
+    if error.errno != errno.ENOBUFS:
+        raise error

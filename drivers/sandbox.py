@@ -1,0 +1,193 @@
+"""Run external commands on untrusted files in a bubblewrap sandbox.
+
+Use this for files from containers, images, backups and other servers. The command sees only the host's programs and the
+directories that it is given, so symlinks, `..` and swapped directories cannot lead elsewhere. It has no device or
+network access, and only file-related privileges. For a single file, use `Root` instead.
+"""
+
+import ctypes
+import errno
+import os
+import struct
+import sys
+import termios
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import cache
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers import command, syscalls
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import apparmor
+
+Mounts = Mapping[str, Path]
+"""Maps paths inside the sandbox, such as `/source`, to host files or directories, which must not be symlinks."""
+PATH = "/usr/bin"
+"""PATH inside the sandbox."""
+_ENVIRONMENT = {"PATH": PATH, "XZ_DEFAULTS": "--memlimit-decompress=256MiB"}
+"""An xz or lzma file can demand up to 4 GiB for decompression. The highest preset needs 65 MiB."""
+_MEMORY_LIMIT = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4, 1 << 30)
+"""Memory limit in bytes per process. tar buffers names of any length, and rsync keeps all names that it receives."""
+_CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
+"""CAP_SYS_ADMIN is only for the `trusted.*` xattrs of nested Docker. seccomp blocks its other uses."""
+_PROC = (
+    # Commands need /proc/self/fd. In a private PID namespace, /proc exposes no other process's root. It is read-only so
+    # that the host's core_pattern cannot be set.
+    *("--proc", "/proc", "--remount-ro", "/proc"),
+    # Hide bubblewrap's process: its `exe` and `map_files` lead to files on the host's own mounts.
+    *("--tmpfs", "/proc/1", "--remount-ro", "/proc/1"),
+)
+_EMPTY_PROC = (
+    *("--size", "4096", "--tmpfs", "/proc"),
+    *(word for descriptor in range(3, 10) for word in ("--dir", f"/proc/self/fd/{descriptor}")),
+)
+"""A fake /proc. libc implements `lchmod` through these paths, so that call succeeds without effect."""
+_BWRAP = (
+    *("bwrap", "--unshare-pid", "--unshare-ipc", "--cap-drop", "ALL"),
+    *(word for right in _CAPABILITIES for word in ("--cap-add", f"CAP_{right}")),
+    *(word for directory in ("/usr/bin", "/usr/lib", "/usr/lib64") for word in ("--ro-bind-try", directory, directory)),
+    *(word for link in ("bin", "lib", "lib64") for word in ("--symlink", f"usr/{link}", f"/{link}")),
+)
+_DENIED = """
+    mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare
+    open_by_handle_at socket io_uring_setup ptrace process_vm_readv process_vm_writev pidfd_getfd bpf perf_event_open
+    keyctl add_key request_key quotactl quotactl_fd swapon swapoff sethostname setdomainname syslog fanotify_init
+    bind connect sendto sendmsg sendmmsg
+""".split()
+_NEW_SYSCALLS = range(467, 512)
+"""System calls from Linux 6.15 on, which libseccomp may not know by name. They fail with ENOSYS. The first can create a
+writable copy of a mount.
+"""
+_CLONE, _CLONE_RANGE = 0x40049409, 0x4020940D
+_IOCTLS = (_CLONE, _CLONE_RANGE, termios.FIONREAD, termios.FIONBIO)
+"""Allowed ioctls, which affect only one file. Others can freeze, resize or shut down a file system."""
+_ALLOW, _FAIL = 0x7FFF0000, 0x00050000
+_LOAD, _IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_SYSCALL_OFFSET, _REQUEST_OFFSET = 0, 24 if sys.byteorder == "little" else 28
+"""Offsets in `seccomp_data` of the system call number and of the low half of ioctl's request argument."""
+
+
+async def run(
+    *argv: str,
+    reads: Mounts | None = None,
+    writes: Mounts | None = None,
+    stdin: int | None = None,
+    stdout: int | None = None,
+    has_proc: bool = True,
+) -> None:
+    """Run a command in the sandbox and wait for it to exit.
+
+    Args:
+        reads: Paths to mount read-only.
+        writes: Paths to mount read-write.
+        stdin: File descriptor for input.
+        stdout: File descriptor for output.
+        has_proc: If false, /proc reveals nothing about the host and `lchmod` has no effect.
+
+    Raises:
+        DriverError: The command failed.
+    """
+    name = " ".join(argv[:4])
+    async with running(*argv, name=name, reads=reads, writes=writes, stdin=stdin, stdout=stdout, has_proc=has_proc):
+        pass
+
+
+@asynccontextmanager
+async def running(
+    *argv: str,
+    name: str,
+    reads: Mounts | None = None,
+    writes: Mounts | None = None,
+    stdin: int | None = None,
+    stdout: int | None = None,
+    allowed: Collection[int] = (0,),
+    pass_fds: Sequence[int] = (),
+    ioctls: Sequence[int] = (),
+    denied: tuple[str, ...] = (),
+    has_proc: bool = True,
+) -> AsyncIterator[trio.Process]:
+    """Run a command in the sandbox while the `async with` block streams its input and output.
+
+    See `run` and `command.running` for the other arguments.
+
+    Args:
+        ioctls: Additional ioctl requests to allow.
+        denied: Additional system calls to block.
+    """
+    command.require(argv[0])
+    bpf_filter = _only_ioctls([*_IOCTLS, *ioctls]) + _seccomp_filter(denied)
+    with ExitStack() as opened:
+        # Use a thread: a container can hold the lock of a directory on the path.
+        built = _sandbox_command(reads or {}, writes or {}, bpf_filter, has_proc)
+        prefix, descriptors = await trio.to_thread.run_sync(lambda: opened.enter_context(built))
+        fds = (*descriptors, *pass_fds)
+        async with command.running(
+            *prefix, *argv, name=name, stdin=stdin, stdout=stdout, env=_ENVIRONMENT, allowed=allowed, pass_fds=fds
+        ) as process:
+            yield process
+
+
+@contextmanager
+def _sandbox_command(
+    reads: Mounts, writes: Mounts, bpf_filter: bytes, has_proc: bool
+) -> Iterator[tuple[list[str], list[int]]]:
+    """Yield the bubblewrap command prefix and the descriptors that it needs. `bpf_filter` is the seccomp filter."""
+    command.require(_BWRAP[0])
+    descriptors: list[int] = []
+    # Ubuntu's profile for bwrap denies all capabilities to its children, also root's: tar could not set owners.
+    unconfined = apparmor.without_profile("bwrap")
+    args = ["prlimit", f"--data={_MEMORY_LIMIT}", *unconfined, *_BWRAP, *(_PROC if has_proc else _EMPTY_PROC)]
+    try:
+        for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
+            for name, path in trees.items():
+                descriptors.append(_open(path))
+                args += [option, str(descriptors[-1]), name]
+        descriptors.append(os.memfd_create("filter"))
+        os.pwrite(descriptors[-1], bpf_filter, 0)
+        args += ["--remount-ro", "/"]  # The root is a tmpfs that uses host memory.
+        yield [*args, "--seccomp", str(descriptors[-1]), "--"], descriptors
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+
+def _open(path: Path) -> int:
+    """Open a path for bind-mounting, so that a later rename cannot change what is mounted."""
+    try:
+        return os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except OSError as error:
+        raise DriverError(f"Failed to open {path}: {error.strerror}") from None
+
+
+def _only_ioctls(requests: Sequence[int]) -> bytes:
+    """Return a seccomp filter prefix that rejects all ioctls except `requests`. libseccomp cannot express that."""
+    program = [
+        (_LOAD, 0, 0, _SYSCALL_OFFSET),
+        (_IF_EQUAL, 0, len(requests) + 2, syscalls.number("ioctl")),
+        (_LOAD, 0, 0, _REQUEST_OFFSET),
+        *((_IF_EQUAL, len(requests) - index, 0, request) for index, request in enumerate(requests)),
+        (_RETURN, 0, 0, _FAIL | errno.ENOTTY),
+    ]
+    return b"".join(struct.pack("HBBI", *instruction) for instruction in program)
+
+
+@cache
+def _seccomp_filter(denied: tuple[str, ...]) -> bytes:
+    """Return a compiled seccomp filter that blocks system calls unrelated to file operations, and those in `denied`."""
+    library = syscalls.libseccomp
+    library.seccomp_init.restype = ctypes.c_void_p
+    rules = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ALLOW)))
+    file = os.memfd_create("filter")
+    try:
+        errors = {library.seccomp_syscall_resolve_name(name.encode()): errno.EPERM for name in (*_DENIED, *denied)}
+        for number, error in (errors | dict.fromkeys(_NEW_SYSCALLS, errno.ENOSYS)).items():
+            if library.seccomp_rule_add(rules, ctypes.c_uint32(_FAIL | error), number, 0):
+                raise DriverError(f"Failed to add system call {number} to the sandbox's seccomp filter")
+        if library.seccomp_export_bpf(rules, file):
+            raise DriverError("Failed to export the sandbox's seccomp filter")
+        return os.pread(file, 1 << 16, 0)
+    finally:
+        os.close(file)
+        library.seccomp_release(rules)

@@ -1,0 +1,269 @@
+"""Base class for storage drivers in which each volume is a separately mounted file system.
+
+It decides where and when volumes are mounted, and rolls back partly created ones. The pool's mount point is a small
+tmpfs with one directory per volume.
+"""
+
+import os
+import re
+from abc import abstractmethod
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.drivers.command import run
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import DIRECTORIES, Driver, Freezer, ImageContent, Kind, Volume, restrict_to_root
+
+logger = structlog.get_logger(__name__)
+_ALWAYS_MOUNTED = (Kind.CONTAINER, Kind.CUSTOM)
+"""Volume types that stay mounted while their pool is in use. Others are mounted only on demand."""
+_mount_locks: defaultdict[Path, trio.Semaphore] = defaultdict(lambda: trio.Semaphore(1))
+"""Serializes access to each snapshot or image. A semaphore, because an aborted stream is closed by another task."""
+_initialized_pools: set[Path] = set()
+"""Pools whose volumes this process has mounted. A previous daemon may have left that half done."""
+
+
+_RESTORE_TEMP = re.compile(r"\..*\.fresh")
+"""Matches the temporary volumes of restores. No container can have such a name."""
+
+
+class MountingDriver(Driver):
+    """A storage driver whose volumes must be mounted individually.
+
+    The methods that subclasses implement raise `DriverError` on failure, and can be repeated after a crash.
+    """
+
+    @abstractmethod
+    async def _attach(self) -> None:
+        """Make the pool's backing storage available, including after a reboot."""
+
+    @abstractmethod
+    async def _detach(self) -> None:
+        """Release the pool's backing storage. All volumes are already unmounted."""
+
+    async def _delete_stale(self) -> None:
+        """Delete leftovers of a previous daemon process that are not volumes."""
+
+    @abstractmethod
+    async def _list_volumes(self) -> list[Volume]:
+        """Return all volumes in the pool."""
+
+    @abstractmethod
+    async def _make(self, volume: Volume) -> None:
+        """Create a volume with an empty file system."""
+
+    @abstractmethod
+    async def _mount(self, volume: Volume, path: Path, options: str) -> None:
+        """Mount a volume with the pool's mount options plus the comma-separated `options`, which may be empty."""
+
+    async def _unmount(self, volume: Volume) -> None:
+        """Unmount a volume if it is mounted, or raise `DriverError` if it is busy."""
+        path = self.path(volume)
+        while await trio.Path(path).is_mount():
+            await run("umount", path)
+
+    async def _can_clone(self, source: Volume, target: Volume) -> bool:
+        """Return whether `target`, with its configured size, can be created as a clone of `source`."""
+        return True
+
+    async def _sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
+        """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
+        return target
+
+    @abstractmethod
+    async def _clone(self, source: Volume, target: Volume) -> None:
+        """Create `target` as a point-in-time clone of `source`."""
+
+    @abstractmethod
+    async def _rename(self, volume: Volume, renamed: Volume) -> None:
+        """Rename an unmounted volume."""
+
+    @abstractmethod
+    async def _destroy(self, volume: Volume) -> None:
+        """Delete an unmounted volume if it exists."""
+
+    # The pool.
+
+    async def mount(self) -> None:
+        await self._attach()
+        if not self.is_mounted:
+            self.mount_point.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
+            self.mount_point.mkdir(mode=0o700, exist_ok=True)
+            options = "mode=0700,size=1m,nosuid,nodev,noexec"
+            await run("mount", "-t", "tmpfs", "-o", options, self.name, self.mount_point)
+            _initialized_pools.discard(self.mount_point)
+        restrict_to_root(self.mount_point)
+        if self.mount_point not in _initialized_pools:
+            await self._delete_stale()
+            for volume in [] if self.is_shared else sorted(await self._list_volumes(), key=lambda volume: volume.path):
+                await self._set_up_volume(volume)
+            _initialized_pools.add(self.mount_point)
+
+    async def _set_up_volume(self, volume: Volume) -> None:
+        """Set up one volume when its pool is mounted. Failures are logged, so that the other volumes stay usable.
+
+        A leftover temporary volume of a restore is deleted, since a retry recreates it.
+        """
+        try:
+            if volume.kind is Kind.CONTAINER and _RESTORE_TEMP.fullmatch(volume.name):
+                await self.delete_volume(volume)
+            else:
+                await self._expose(volume)
+            if volume.kind not in _ALWAYS_MOUNTED:  # A daemon may have died while it was mounted.
+                await self._unmount(volume)
+        except DriverError as error:
+            logger.error("failed to mount a volume", pool=self.pool, volume=str(volume), error=str(error))
+
+    @property
+    def is_mounted(self) -> bool:
+        return self.mount_point.is_mount()
+
+    async def unmount(self) -> None:
+        if self.is_mounted:
+            await self._unmount_all()
+            await self._detach()
+
+    async def _unmount_all(self) -> None:
+        if self.is_mounted:
+            await run("umount", "--recursive", self.mount_point)
+        if self.mount_point.exists():
+            self.mount_point.rmdir()
+
+    # Volume mount points.
+
+    async def _expose(self, volume: Volume) -> None:
+        """Create a volume's mount point, and mount it unless it is a snapshot or image.
+
+        If mounting fails, the directory is removed so that nothing is written to it.
+        """
+        path = self.path(volume)
+        directory, mode = DIRECTORIES[volume.kind]
+        for above in reversed(path.relative_to(self.mount_point / directory).parents):
+            (self.mount_point / directory / above).mkdir(mode=mode, exist_ok=True)
+        path.mkdir(mode=0o700, exist_ok=True)
+        if volume.kind in _ALWAYS_MOUNTED and not path.is_mount():
+            async with Rollback() as undo:
+                undo.add(f"remove {path}", self._unexpose, volume)
+                await self._mount(volume, path, "")
+
+    async def _unexpose(self, volume: Volume) -> None:
+        path = self.path(volume)
+        await self._unmount(volume)
+        if path.is_dir():
+            path.rmdir()
+        if volume.kind is Kind.SNAPSHOT and path.parent.is_dir() and not any(path.parent.iterdir()):
+            path.parent.rmdir()
+
+    async def activate(self, volume: Volume) -> None:
+        if volume.kind in _ALWAYS_MOUNTED and self.path(volume).is_mount() and not await self._is_usable(volume):
+            await self._unexpose(volume)
+        await self._expose(volume)
+
+    async def _is_usable(self, volume: Volume) -> bool:
+        """Return whether a mounted volume is writable."""
+        return not os.statvfs(self.path(volume)).f_flag & os.ST_RDONLY
+
+    async def release(self, volume: Volume) -> None:
+        await self._unexpose(volume)
+
+    @asynccontextmanager
+    async def _unmounted(self, volume: Volume) -> AsyncIterator[None]:
+        """Keep a volume unmounted during the `async with` block."""
+        async with Rollback() as undo:
+            undo.add(f"mount {volume} again", self._expose, volume)
+            await self._unexpose(volume)
+            yield
+        await self._expose(volume)
+
+    @asynccontextmanager
+    async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
+        path = self.path(volume)
+        if volume.kind in _ALWAYS_MOUNTED:
+            yield path
+            return
+        async with _mount_locks[path]:
+            try:
+                if not path.is_mount():
+                    await self._mount(volume, path, "nosuid,nodev,noexec")
+                yield path
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._unmount(volume)
+
+    # Volumes.
+
+    async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
+        async with self._creating(volume):
+            await self._make(volume)
+            await self._expose(volume)
+            async with self.mounted(volume) as path:
+                path.chmod(DIRECTORIES[volume.kind][1])
+                for left in path.iterdir():  # Remove ext4's `lost+found`. Its tools recreate it when needed.
+                    left.rmdir()
+                if image is not None:
+                    await image.unpack(path)
+                await fsutil.sync(path)
+        return self.path(volume)
+
+    @asynccontextmanager
+    async def _creating(self, volume: Volume) -> AsyncIterator[None]:
+        """Delete a new volume if the `async with` block fails. Raises `DriverError` if the volume already exists."""
+        if await self.has_volume(volume):
+            raise DriverError(f"Cannot create {volume}: {self.location(volume)} already exists")
+        async with Rollback() as undo:
+            undo.add(f"remove {volume}", self.delete_volume, volume)
+            yield
+
+    async def copy_volume(
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
+    ) -> Path:
+        origin = origin or self
+        if origin.mount_point == self.mount_point and await self._can_clone(source, target):
+            async with self._creating(target):
+                async with still() if still else nullcontext():
+                    await self._clone(source, target)
+                await self._expose(target)
+            return self.path(target)
+        async with Rollback() as undo:
+            await self.create_volume(await self._sized_for_copy(target, source, origin))
+            undo.add(f"remove {target}", self.delete_volume, target)
+            async with origin.mounted(source) as files, self.mounted(target) as path:
+                await fsutil.copy_into_empty(files, path, limit=origin.config.get("rsync.bwlimit", ""), still=still)
+                await fsutil.sync(path)
+        return self.path(target)
+
+    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+        if not await self._can_clone(snapshot, volume):
+            async with self.mounted(snapshot) as files:
+                await fsutil.restore(files, self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
+            return
+        fresh = Volume(volume.kind, f".{volume.name}.fresh", volume.config)
+        await self.delete_volume(fresh)
+        await self._clone(snapshot, fresh)
+        async with self._unmounted(volume):
+            await self._destroy(volume)
+            await self._rename(fresh, volume)
+
+    async def delete_volume(self, volume: Volume) -> None:
+        await self._unexpose(volume)
+        await self._destroy(volume)
+
+    async def rename_volume(self, volume: Volume, name: str) -> None:
+        renamed = Volume(volume.kind, name)
+        if await self.has_volume(renamed):
+            raise DriverError(f"Cannot rename {volume}: {self.location(renamed)} already exists")
+        async with Rollback() as undo:
+            undo.add(f"mount {volume} again", self._expose, volume)
+            await self._unexpose(volume)
+            await self._rename(volume, renamed)
+        await self._expose(renamed)
+
+    async def has_volume(self, volume: Volume) -> bool:
+        return volume in await self._list_volumes()

@@ -1,0 +1,176 @@
+"""Temporary staging subvolumes in which btrfs send streams are prepared and received.
+
+They have no database record, and are deleted when their transfer ends or at the next daemon start. This module also
+chooses the parent of each incremental stream.
+"""
+
+import hashlib
+import os
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
+from lxdnode.drivers.storage.btrfs import nesting, streams, subvolumes
+from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
+
+_PREFIX = ".streams-"
+_OWN_PREFIX = f"{_PREFIX}{uuid.uuid4().hex}-"
+"""Name prefixes of all staging subvolumes, and of those of this process."""
+NEW, OLD = "new", "old"
+"""Directories in a staging subvolume: the current transfer, and the cached parents that both ends have. Subvolumes in
+each are numbered from 0, and nested ones are named by `_extracted_path`.
+"""
+
+
+@dataclass(frozen=True)
+class StagingArea:
+    """A staging subvolume in a btrfs pool. Methods raise `DriverError` on failure."""
+
+    pool: Driver
+    name: str
+
+    @property
+    def path(self) -> Path:
+        return self.pool.path(self.volume())
+
+    def volume(self, inner: Path | str = "") -> Volume:
+        """Return the staging subvolume, or a subvolume in it, as a `Volume` of its pool."""
+        return Volume(Kind.IMAGE, str(Path(self.name, inner)))
+
+    async def copy(self, volumes: Sequence[Volume], still: Freezer | None = None) -> list[Path]:
+        """Copy volumes into the staging subvolume and return the copies' paths. `still` applies to the last volume."""
+        copies = [self.volume(f"{NEW}/{number}") for number in range(len(volumes))]
+        await self.pool.copy_volumes(volumes, copies, still=still)
+        return [self.pool.path(copy) for copy in copies]
+
+    async def split(self, copies: Sequence[Path], fits: Callable[[Layout], bool]) -> Layout:
+        """Move nested subvolumes out of the copies, because each needs its own stream, and return their layout.
+
+        If `fits` says that the receiver cannot handle the layout, they become plain directories instead.
+        """
+        layout = await trio.to_thread.run_sync(lambda: [list(nesting.find(copy)) for copy in copies])
+        is_kept = not any(layout) or fits(layout)
+        for copy in [copy for copy, inner in zip(copies, layout, strict=True) if inner]:
+            if is_kept:
+                await trio.to_thread.run_sync(nesting.extract_nested, copy, partial(_extracted_path, copy))
+            else:
+                await self._flatten(copy)
+        return layout if is_kept else [[] for _ in copies]
+
+    async def _flatten(self, copy: Path) -> None:
+        flat = await self.pool.create_volume(self.volume("flat"))
+        await fsutil.copy_into_empty(copy, flat)
+        await fsutil.sync(flat)
+        await trio.to_thread.run_sync(subvolumes.delete, copy)
+        await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # A rename can block; see `Dir.rename_volume`.
+
+    async def send(self, volumes: Sequence[Volume], *, flat: bool = False) -> AsyncGenerator[bytes, None]:
+        """Stream volumes, omitting data that is already in the cached parents.
+
+        Args:
+            flat: Convert nested subvolumes to directories, for a receiver that does not support them.
+        """
+        copies = await self.copy(volumes)
+        layout = await self.split(copies, lambda _layout: not flat)
+        bases = await trio.to_thread.run_sync(self._send_parents, volumes, copies)
+        if any(layout):
+            yield streams.encode_layout(layout)
+        for path, base in await trio.to_thread.run_sync(prepare_for_send, copies, bases, layout):
+            # A subvolume cannot be deleted while it is being sent.
+            async with aclosing(streams.send(path, base)) as blocks:
+                async for block in blocks:
+                    yield block
+
+    def _send_parents(self, volumes: Sequence[Volume], copies: Sequence[Path]) -> list[Path | None]:
+        """Choose the send parent of each copy.
+
+        A snapshot that arrived with the last move uses its cached original. Newer snapshots and the container form a
+        chain that starts at the cached container.
+        """
+        old = sorted((one for one in (self.path / OLD).glob("*") if not one.suffix), key=lambda path: int(path.name))
+        of_snapshots = {subvolumes.identify(path).uuid: path for path in old[:-1]}
+        bases, newest = list[Path | None](), old[-1] if old else None
+        for volume, copy in zip(volumes, copies, strict=True):
+            own = of_snapshots.get(subvolumes.identify(self.pool.path(volume)).parent)
+            bases.append(own or newest)
+            newest = newest if own else copy
+        return bases
+
+    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
+        """Create volumes from send streams. On failure, none of them is left behind."""
+        for base in list((self.path / OLD).glob("*")):
+            await trio.to_thread.run_sync(subvolumes.mark_received, base)
+        received, layout = await streams.receive(chunks, self.path, NEW, len(volumes))
+        await self.pool.copy_volumes([self.volume(path) for path in received], volumes)
+        async with Rollback() as undo:
+            undo.add("remove what was received", self.pool.delete_volumes, volumes)
+            for volume, path, inner in zip(volumes, received, layout, strict=False):
+                parts = {one: _extracted_path(self.path / path, one) for one in inner}
+                await trio.to_thread.run_sync(nesting.insert_nested, self.pool.path(volume), parts)
+
+
+def _extracted_path(volume: Path, inner: NestedSubvolume) -> Path:
+    """Return the path of a nested subvolume while it is outside its volume. The name is a hash, so users cannot choose
+    it.
+    """
+    return volume.with_name(f"{volume.name}.{hashlib.sha256(os.fsencode(inner.path)).hexdigest()}")
+
+
+def prepare_for_send(
+    paths: Sequence[Path], bases: Sequence[Path | None] = (), layout: Layout = ()
+) -> list[tuple[Path, Path | None]]:
+    """Make subvolumes read-only for sending, and pair each with its send parent. Blocks on the disk.
+
+    The parent defaults to the previous subvolume. Each is followed by its nested subvolumes, whose parents are those at
+    the same path in its own parent. An unrelated parent, such as a file-by-file copy, is dropped, because the kernel
+    would treat equal inode numbers as the same file.
+    """
+    pairs = list[tuple[Path, Path | None]]()
+    for path, base, inner in zip(paths, bases or [None, *paths], layout or [()] * len(paths), strict=False):
+        pairs += [(path, base), *((_extracted_path(path, one), base and _extracted_path(base, one)) for one in inner)]
+    for path, _base in pairs:
+        subvolumes.make_read_only(path)
+    return [(path, base if base and _has_same_origin(base, path) else None) for path, base in pairs]
+
+
+def _has_same_origin(base: Path, path: Path) -> bool:
+    return base.exists() and subvolumes.birth_time(base) == subvolumes.birth_time(path)
+
+
+@asynccontextmanager
+async def staging_area(pool: Driver, existing: Path | None = None) -> AsyncIterator[StagingArea]:
+    """Yield a staging subvolume that is deleted after the `async with` block.
+
+    Args:
+        existing: Existing subvolume to use instead of an empty one. It is renamed before any other task can run.
+    """
+    place = StagingArea(pool, f"{_OWN_PREFIX}{uuid.uuid4().hex}")
+    try:
+        if existing is None:
+            await pool.create_volume(place.volume())
+        else:
+            subvolumes.rename(existing, place.path)
+        yield place
+    finally:
+        with trio.CancelScope(shield=True):
+            await pool.delete_volume(place.volume())
+
+
+def with_prefix(pool: Driver, prefix: str) -> list[StagingArea]:
+    """Return a pool's staging subvolumes whose names start with a prefix."""
+    return [StagingArea(pool, path.name) for path in pool.path(Volume(Kind.IMAGE, "")).glob(f"{prefix}*")]
+
+
+async def delete_stale(pool: Driver) -> None:
+    """Delete the staging subvolumes that a previous daemon process left behind."""
+    for place in with_prefix(pool, _PREFIX):
+        if not place.name.startswith(_OWN_PREFIX):
+            await pool.delete_volume(place.volume())

@@ -1,0 +1,266 @@
+"""Copy, sync, measure and delete directory trees, for drivers without native snapshots.
+
+A running container may change a tree concurrently, so cp, rsync and find run in the sandbox.
+"""
+
+import os
+import subprocess
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers import sandbox
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import fsync, inode_flags, mountinfo
+from lxdnode.drivers.storage.base import Freezer, is_directory
+from lxdnode.drivers.storage.btrfs import subvolumes
+from lxdnode.drivers.storage.rsync import VANISHED
+
+_OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids", "--stderr=all")
+"""Without `--stderr=all`, rsync's writer passes its errors to another process, which may be killed before printing
+them.
+"""
+_LIST_FIRST = "--no-inc-recursive"
+"""Avoids copying a file again that already exists under another hard link."""
+_CP_OPTIONS = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
+_SLEEP = ("clock_nanosleep",)
+"""Blocked for rsync, which otherwise sleeps twice for 20 ms before checking that its children have exited. `--bwlimit`
+uses a different system call.
+"""
+_LONG_PATH_PATTERN = "?" * 3000 + "*"
+"""Matches paths that approach rsync's limit of 4096 bytes. A container can create longer ones."""
+_QUICK_DELETE_SECONDS, _QUICK_DELETE_DEPTH = 0.1, 16
+"""Limits in seconds and directory levels for deleting a tree in-process, without `find`."""
+_INITIAL_FREEZE = 0.2
+"""Seconds to keep a container frozen initially, in case the entire copy finishes in that time."""
+
+
+async def copy_into_empty(source: Path, target: Path, *, limit: str = "", still: Freezer | None = None) -> None:
+    """Copy a tree into an empty directory with cp, falling back to the slower rsync if cp fails.
+
+    Args:
+        limit: `rsync.bwlimit` of the source's pool.
+        still: Freezes a running source container to get a consistent copy. A small one stays frozen throughout; a large
+            one runs during the first pass and is frozen for the final one. The container can hang the first pass with a
+            FIFO, so that pass is abandoned if the container stops.
+    """
+    if still is None:
+        await _fill(source, target, limit)
+    elif not await _first_pass(source, target, limit, still):
+        await prepare_for_rsync(target)
+        async with still():
+            await copy(source, target, limit=limit)
+
+
+async def _first_pass(source: Path, target: Path, limit: str, still: Freezer) -> bool:
+    """Run the first copy pass, and return whether it finished while the source was still frozen."""
+    ended, is_copied = trio.Event(), False
+
+    async def work() -> None:
+        nonlocal is_copied
+        with suppress(DriverError):  # The second pass will finish the copy or report the error.
+            await _fill(source, target, limit)
+            is_copied = True
+        ended.set()
+
+    async def cancel_after(event: Callable[[], Awaitable[None]]) -> None:
+        await event()
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        async with still():
+            nursery.start_soon(work)  # Only once frozen: freezing can take seconds, during which files change.
+            with trio.move_on_after(_INITIAL_FREEZE):
+                await ended.wait()
+            in_time = is_copied
+        nursery.start_soon(cancel_after, ended.wait)
+        nursery.start_soon(cancel_after, still.wait_stopped)
+    return in_time
+
+
+async def _fill(source: Path, target: Path, limit: str) -> None:
+    if limit not in ("", "0"):
+        await copy(source, target, limit=limit)
+        return
+    reads, writes = {"/source": source}, {"/target": target}
+    try:
+        await sandbox.run("cp", *_CP_OPTIONS, "/source/.", "/target/", reads=reads, writes=writes, has_proc=False)
+    except DriverError:
+        await copy(source, target)
+
+
+async def copy(source: Path, target: Path, *, limit: str = "") -> None:
+    """Make the existing directory `target` identical to `source`, using rsync.
+
+    Files that vanish during the copy are ignored, since the source may be a running container.
+
+    Args:
+        limit: `rsync.bwlimit` of the source's pool.
+    """
+    argv = ("rsync", *_OPTIONS, _LIST_FIRST, "--bwlimit", limit or "0", "/source/", "/target/")
+    reads, writes = {"/source": source}, {"/target": target}
+    async with sandbox.running(*argv, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
+        pass
+
+
+async def restore(source: Path, target: Path, *, limit: str = "") -> None:
+    """Make a directory that a container has used identical to `source`, and flush it to disk."""
+    await prepare_for_rsync(target)
+    await copy(source, target, limit=limit)
+    await sync(target)
+
+
+async def prepare_for_rsync(path: Path) -> None:
+    """Remove everything from a tree that rsync could not fix when syncing over it.
+
+    That is extra hard links, which rsync never splits, overlong paths, btrfs subvolumes, which may be read-only, and
+    immutable and append-only flags.
+
+    Raises:
+        DriverError: Something is mounted inside the tree.
+    """
+    await trio.to_thread.run_sync(require_no_mounts, path)
+    await trio.to_thread.run_sync(subvolumes.delete_below, path)
+    await trio.to_thread.run_sync(_clear_flags, path)
+    unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG_PATH_PATTERN, ")")
+    await sandbox.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
+
+
+async def size(path: Path, *, changed_since: float = 0.0) -> int:
+    """Return the total size in bytes of the files in a tree that changed after the Unix time `changed_since`."""
+    argv = ("find", "/tree", "-type", "f", "-newerct", f"@{changed_since:f}", "-printf", "%s\\n")
+    total, rest = 0, b""
+    async with sandbox.running(
+        *argv, name="find", reads={"/tree": path}, stdout=subprocess.PIPE, allowed=(0, 1)
+    ) as find:
+        assert find.stdout is not None
+        async for data in find.stdout:
+            *lines, rest = (rest + data).split(b"\n")
+            total += sum(map(int, lines))
+    return total
+
+
+async def sync(*paths: Path) -> None:
+    """Flush the file systems that contain the given directories to disk."""
+    await _wait_for_disk(fsync.sync_file_system, paths)
+
+
+async def sync_directories(*directories: Path) -> None:
+    """Flush the entries of the given directories to disk, but not the contents of their files."""
+    await _wait_for_disk(fsync.sync_directory, directories)
+
+
+async def sync_device(device: Path) -> None:
+    """Flush the cached writes of a block device."""
+    await _wait_for_disk(fsync.sync_device, [device])
+
+
+async def _wait_for_disk(call: Callable[[Path], None], paths: Iterable[Path]) -> None:
+    for path in paths:
+        try:
+            await trio.to_thread.run_sync(call, path)
+        except OSError as error:
+            raise DriverError(f"Failed to flush {path} to disk: {error.strerror}") from None
+
+
+async def remove(path: Path) -> None:
+    """Recursively delete a path if it exists, including any btrfs subvolumes that a container created in it.
+
+    Raises:
+        DriverError: Deletion failed, or something is mounted inside the tree.
+    """
+    if is_directory(path):
+        await remove_in_threads(path)
+    else:
+        _remove_emptied(path)
+
+
+async def remove_in_threads(path: Path) -> None:
+    """Recursively delete a path like `remove`, but run even the first lookup in a worker thread because
+    it may block.
+    """
+    is_tree = await trio.to_thread.run_sync(_prepare_removal, path)
+    if is_tree and not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
+        argv = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
+        try:
+            await sandbox.run(*argv, writes={"/tree": path})
+        except DriverError:  # Inode flags are rare, so they are looked for only in what find has left.
+            await trio.to_thread.run_sync(_clear_flags, path)
+            await sandbox.run(*argv, writes={"/tree": path})
+    await trio.to_thread.run_sync(_remove_emptied, path)  # Blocks while a container is listing the directory.
+
+
+def _clear_flags(path: Path) -> None:
+    try:
+        inode_flags.clear_tree(path)
+    except OSError as error:
+        raise DriverError(f"Cannot clear immutable and append-only flags in {path}: {error.strerror}") from None
+
+
+def _prepare_removal(path: Path) -> bool:
+    """Check for mounts and delete subvolumes under a path. Returns False if it is not a directory."""
+    if not is_directory(path):
+        return False
+    require_no_mounts(path)
+    subvolumes.delete_below(path)
+    return True
+
+
+def _empty_if_small(path: Path) -> bool:
+    """Try to empty a directory in-process within a short time, and return whether that succeeded.
+
+    Starting a sandbox takes longer than deleting a small tree. Large trees are left to find, which does not need the
+    GIL.
+    """
+    try:
+        _empty(path, None, time.monotonic() + _QUICK_DELETE_SECONDS, _QUICK_DELETE_DEPTH)
+    except OSError:  # find will report the error.
+        return False
+    return True
+
+
+def _empty(name: str | Path, parent: int | None, deadline: float, levels: int) -> None:
+    """Empty a directory recursively, using descriptors and never following symlinks.
+
+    Raises:
+        OSError: Deletion failed, or the time or depth limit was exceeded.
+    """
+    directory = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+    try:
+        with os.scandir(directory) as entries:
+            for entry in entries:
+                if not levels or time.monotonic() > deadline:
+                    raise TimeoutError
+                if entry.is_dir(follow_symlinks=False):
+                    _empty(entry.name, directory, deadline, levels - 1)
+                    os.rmdir(entry.name, dir_fd=directory)
+                else:
+                    os.unlink(entry.name, dir_fd=directory)
+    finally:
+        os.close(directory)
+
+
+def require_no_mounts(path: Path) -> None:
+    """Raise `DriverError` if anything is mounted inside a tree. Blocks.
+
+    The mount's files would be deleted or shifted too: find enters mounts of the same file system, and rsync and ID
+    shifting enter all.
+    """
+    real = path.resolve()
+    for point, _source in mountinfo.mounts():
+        if point != real and point.is_relative_to(real):
+            raise DriverError(f"Cannot modify the files in {path}: something is mounted on {point}")
+
+
+def _remove_emptied(path: Path) -> None:
+    try:
+        inode_flags.clear(path)
+        if is_directory(path):
+            path.rmdir()
+        else:
+            path.unlink(missing_ok=True)
+    except OSError as error:
+        raise DriverError(f"Failed to remove {path}: {error.strerror}") from None

@@ -1,0 +1,164 @@
+"""Create, claim and release the volume group of an LVM pool, and its loop file or block device.
+
+Ownership is recorded in a tag, so that foreign groups and volumes are never adopted or deleted.
+"""
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from lxdnode.drivers.command import run
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import backing_device
+from lxdnode.drivers.storage.base import loop_file_path
+from lxdnode.drivers.storage.lvm.names import volume_of
+from lxdnode.drivers.storage.lvm.volume_group import VolumeGroup, find_by_tag, lvm
+
+_CREATED_TAG = "lxd-node:made"
+"""Tag of a volume group that was created for its pool and is deleted with it."""
+_OWNER_TAG = "lxd-node:pool:"
+_GROUP_EXISTS = 'A volume group "{}" already exists. Specify a different lvm.vg_name'
+
+
+class LvmBacking:
+    """The backing storage of one LVM pool. Methods are idempotent and raise `DriverError` on failure."""
+
+    def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
+        self._state = state
+        self._pool = pool
+        self._config = config
+        self._source = config.get("source", "")
+        self._file = loop_file_path(state, pool)
+        self._tag = _OWNER_TAG + re.sub(r"[^\w+.\-/=!:&#]", "_", f"{state}/{pool}", flags=re.ASCII)
+
+    @property
+    def group(self) -> VolumeGroup:
+        """The pool's volume group, which may not exist yet."""
+        return VolumeGroup(self._config.get("lvm.vg_name") or (self._source if self._is_group else self._pool))
+
+    @property
+    def _is_loop_backed(self) -> bool:
+        return self._source in ("", str(self._file))
+
+    @property
+    def _is_group(self) -> bool:
+        return bool(self._source) and "/" not in self._source
+
+    @property
+    def _device(self) -> Path:
+        """The block device given as `source`. Raises `DriverError` if it is not one."""
+        return backing_device.block_device(self._source)
+
+    async def claim(self, thin_pool: str) -> dict[str, str]:
+        """Create or adopt the volume group, and return the configuration keys that locate it.
+
+        Args:
+            thin_pool: The only logical volume that an adopted group may already contain.
+        """
+        if self._is_loop_backed:
+            size = self._config.get("size") or f"{backing_device.default_size_gib(self._state)}GiB"
+            await self._make_on_file(parse_size(size))
+            return {"source": str(self._file), "size": size, "lvm.vg_name": self.group.name}
+        if self._is_group:
+            await self._adopt_group(thin_pool)
+        else:
+            await self._make_on_device(self._device)
+        return {"source": self.group.name, "size": "", "lvm.vg_name": self.group.name}
+
+    async def is_claimed(self) -> bool:
+        """Return whether the volume group exists and is tagged as this pool's."""
+        return self._tag in (await self.group.tags() or ())
+
+    async def _make_on_file(self, size: int) -> None:
+        if self._file.exists() and await self._is_mine():
+            return
+        if await self.group.tags() is not None:
+            raise DriverError(_GROUP_EXISTS.format(self.group.name))
+        async with Rollback() as undo:
+            undo.add(f"remove {self._file}", self._remove_file)
+            backing_device.create_sparse_file(self._file, size)
+            await self.attach()
+            await self.group.create(Path(await backing_device.loop_of(self._file)), (_CREATED_TAG, self._tag))
+
+    async def _make_on_device(self, device: Path) -> None:
+        if not await self._is_mine():  # A daemon may have created it and died before recording the pool.
+            await backing_device.require_blank(device)
+            await self.group.create(device, (_CREATED_TAG, self._tag))
+
+    async def _is_mine(self) -> bool:
+        """Return whether the volume group exists, raising `DriverError` if it is not this pool's."""
+        tags = await self.group.tags()
+        if tags is not None and self._tag not in tags:
+            raise DriverError(_GROUP_EXISTS.format(self.group.name))
+        return tags is not None
+
+    async def _adopt_group(self, thin_pool: str) -> None:
+        group = self.group
+        if group.name != self._source:
+            raise DriverError('invalid combination of "source" and "lvm.vg_name" property')
+        tags = await group.tags()
+        if tags is None:
+            raise DriverError(f'the requested volume group "{group.name}" does not exist')
+        if self._tag in tags:
+            return
+        if others := [tag.removeprefix(_OWNER_TAG) for tag in tags if tag.startswith(_OWNER_TAG)]:
+            raise DriverError(f'LXD already uses volume group "{group.name}" for pool "{others[0]}"')
+        if set(await group.volumes()) - {thin_pool}:
+            raise DriverError(f'volume group "{group.name}" is not empty')
+        await group.tag(self._tag)
+
+    async def release(self, thin_pool: str) -> None:
+        """Delete the volume group and its loop file, or only the pool's volumes if the group was adopted."""
+        tags = await self.group.tags() or []
+        if self._tag in tags and _CREATED_TAG in tags:
+            await self.group.remove()
+        elif self._tag in tags:
+            await self._clear(thin_pool)
+            await self.group.tag(self._tag, remove=True)
+        await self._remove_file()
+
+    async def _clear(self, thin_pool: str) -> None:
+        """Delete the pool's logical volumes, keeping foreign ones and the thin pool if they use it."""
+        for name in await self.group.volumes():
+            if volume_of(name) is not None:
+                await self.group.delete(name)
+        if thin_pool and not await self.group.volumes(thin_pool):
+            await self.group.delete(thin_pool)
+
+    async def _remove_file(self) -> None:
+        await self.detach()
+        self._file.unlink(missing_ok=True)
+
+    async def rename(self, thin_pool: str) -> None:
+        """Rename the volume group and its thin pool to match the configuration."""
+        name = await find_by_tag(self._tag)
+        if name and name != self.group.name:
+            await lvm("vgrename", name, self.group.name)
+        found = await self.group.thin_pool() if name else ""
+        if found and thin_pool and found != thin_pool:
+            await self.group.rename(found, thin_pool)
+
+    # The loop device.
+
+    async def attach(self) -> None:
+        """Attach the pool's loop file, if it has one, to a loop device."""
+        if self._is_loop_backed and self._file.exists() and not await backing_device.loop_of(self._file):
+            await run("losetup", "--find", "--nooverlap", self._file)
+
+    async def detach(self) -> None:
+        """Detach the pool's loop device, if it has one."""
+        if self._is_loop_backed and self._file.exists() and (loop := await backing_device.loop_of(self._file)):
+            await run("losetup", "--detach", loop)
+
+    async def grow(self, thin_pool: str) -> None:
+        """Grow a loop-backed volume group and its thin pool to the configured size."""
+
+        async def expand() -> None:
+            await self.group.resize_physical_volume(Path(await backing_device.loop_of(self._file)))
+            if thin_pool:
+                await self.group.grow_thin_pool(thin_pool)
+
+        if self._is_loop_backed:
+            await backing_device.grow(self._file, self._config.get("size", ""), expand)

@@ -1,0 +1,245 @@
+"""Manage LVM volume groups and logical volumes with the LVM commands. Sizes are in bytes."""
+
+import json
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lxdnode.drivers.command import retry_while_busy, run_uninterruptible
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import backing_device, fsutil
+
+_BUSY = re.compile(r"in use|Can't remove open|is used by another device|Device or resource busy")
+_SNAPSHOT_EXISTS = re.compile(r'\((\d+):(\d+)\) failed: File exists\s+Failed to process message "create_snap')
+"""Matches the error for a snapshot that already exists, capturing the thin pool's major and minor numbers."""
+_MISSING_FROM_POOL = "No data available"
+"""The kernel's error for a logical volume that is missing from its thin pool."""
+_SETTINGS = ("--config", "activation{monitoring=0 error_when_full=1}")
+"""Disable monitoring, since our thin pools already fill their volume group. Make writes to a full pool fail immediately
+instead of blocking for a minute.
+"""
+_OPTIONS_TAG = "lxd-node:options="
+"""Prefix of the tag that stores a logical volume's mount options. Tags cannot contain commas."""
+_METADATA_SHARE, _MIN_METADATA, _MAX_METADATA = 100, 4 << 20, 1 << 30
+_SPARE_METADATA = 4 << 20
+"""Free metadata space that LVM requires in a thin pool, or a quarter of the metadata if that is less."""
+
+
+@dataclass(frozen=True)
+class Usage:
+    """Used and total bytes of a volume group or thin pool.
+
+    `metadata` is the used fraction of a thin pool's metadata. At 1, LVM refuses to create volumes.
+    """
+
+    used: int
+    total: int
+    metadata: float = 0.0
+
+
+async def lvm(*args: str | Path) -> bytes:
+    """Run an LVM command, shielded from cancellation.
+
+    A killed command can leave a file system suspended, which blocks all writers forever.
+    """
+    return await run_uninterruptible(args[0], *_SETTINGS, *args[1:], name=str(args[0]))
+
+
+def _sectors(size: int) -> str:
+    """Format a byte count as sectors for LVM, which rounds it up to full extents."""
+    return f"{size // 512}s"
+
+
+def _metadata_for(size: int) -> int:
+    return min(max(size // _METADATA_SHARE, _MIN_METADATA), _MAX_METADATA)
+
+
+async def _lvm_retrying(*args: str | Path) -> None:
+    """Run an LVM command, retrying while a device is busy."""
+    await retry_while_busy(lambda: lvm(*args), _BUSY)
+
+
+async def _report(tool: str, kind: str, fields: str, *args: str) -> list[dict[str, Any]]:
+    shape = ("--reportformat", "json", "--units", "b", "--nosuffix", "--options", fields)
+    found: list[dict[str, Any]] = json.loads(await lvm(tool, *shape, *args))["report"][0][kind]
+    return found
+
+
+async def find_by_tag(tag: str) -> str:
+    """Return the name of the volume group that has a tag, or "" if there is none."""
+    groups = await _report("vgs", "vg", "vg_name,vg_tags")
+    return next((str(group["vg_name"]) for group in groups if tag in group["vg_tags"].split(",")), "")
+
+
+class VolumeGroup:
+    """An LVM volume group. Methods raise `DriverError` if a command fails."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def device(self, volume: str) -> Path:
+        """Return the device path of a logical volume, which exists while the volume is active."""
+        return Path("/dev", self.name, volume)
+
+    async def tags(self) -> list[str] | None:
+        """Return the volume group's tags, or None if the group does not exist."""
+        groups = await _report("vgs", "vg", "vg_name,vg_tags")
+        found = [group["vg_tags"] for group in groups if group["vg_name"] == self.name]
+        return [tag for tag in found[0].split(",") if tag] if found else None
+
+    async def create(self, device: Path, tags: Iterable[str]) -> None:
+        """Create the volume group on a device, with automatic activation at boot disabled."""
+        args = [word for tag in tags for word in ("--addtag", tag)]
+        await self._change("vgcreate", "--yes", "--setautoactivation", "n", *args, self.name, device)
+        await self.resize_physical_volume(device)
+
+    async def resize_physical_volume(self, device: Path) -> None:
+        """Resize a physical volume to fill its device, except for the reserved space at the end."""
+        await self._change(
+            "pvresize", "--yes", "--setphysicalvolumesize", _sectors(backing_device.usable_size(device)), device
+        )
+
+    async def tag(self, tag: str, *, remove: bool = False) -> None:
+        """Add a tag to the volume group, or remove it."""
+        await self._change("vgchange", "--deltag" if remove else "--addtag", tag, self.name)
+
+    async def remove(self) -> None:
+        """Delete the volume group with all its logical volumes, and wipe the LVM labels from its devices."""
+        devices = await self._devices()
+        await _lvm_retrying("vgremove", "--force", "--force", "--yes", self.name)
+        await lvm("pvremove", "--yes", *devices)
+
+    async def _devices(self) -> list[str]:
+        found = await _report("pvs", "pv", "pv_name,vg_name")
+        return [one["pv_name"] for one in found if one["vg_name"] == self.name]
+
+    async def _change(self, *args: str | Path) -> None:
+        """Run an LVM command that changes the volume group, and flush the group's devices.
+
+        LVM leaves its metadata in the disk cache, while a thin pool flushes its own. If a power loss made them
+        disagree, no more volumes could be created.
+        """
+        try:
+            await _lvm_retrying(*args)
+        except DriverError as error:
+            if not (found := _SNAPSHOT_EXISTS.search(str(error))):
+                raise
+            await self._repair_transaction_id(*found.groups())
+            await _lvm_retrying(*args)
+        for device in await self._devices():
+            await fsutil.sync_device(Path(device))
+
+    async def _repair_transaction_id(self, major: str, minor: str) -> None:
+        """Advance the thin pool's transaction ID if it is exactly one behind LVM's.
+
+        LVM creates a thin snapshot and then increments that ID. After a power loss in between, it retries the snapshot
+        before every change and fails.
+        """
+        [pool] = await _report("lvs", "lv", "transaction_id", f"{self.name}/{await self.thin_pool()}")
+        number = int(pool["transaction_id"])
+        message = f"set_transaction_id {number - 1} {number}"
+        with suppress(DriverError):  # Another change got there first, or the retry will report the error.
+            await run_uninterruptible("dmsetup", "message", "--major", major, "--minor", minor, "0", message)
+
+    async def activate(self, on: bool) -> None:
+        """Activate or deactivate all logical volumes.
+
+        A volume whose creation was interrupted by a power loss gets no device, but can still be deleted.
+        """
+        try:
+            await _lvm_retrying("vgchange", "--activate", "y" if on else "n", self.name)
+        except DriverError as error:
+            if _MISSING_FROM_POOL not in str(error):
+                raise
+
+    async def volumes(self, thin_pool: str = "") -> list[str]:
+        """Return the names of all logical volumes, or only of those in `thin_pool`."""
+        found = await _report("lvs", "lv", "lv_name,pool_lv", self.name)
+        return [one["lv_name"] for one in found if not thin_pool or one["pool_lv"] == thin_pool]
+
+    async def size(self, volume: str) -> int:
+        """Return the size of a logical volume in bytes."""
+        [found] = await _report("lvs", "lv", "lv_size", f"{self.name}/{volume}")
+        return int(found["lv_size"])
+
+    async def rounded(self, size: int) -> int:
+        """Round a size up to a multiple of the volume group's extent size."""
+        [group] = await _report("vgs", "vg", "vg_extent_size", self.name)
+        extent = int(group["vg_extent_size"])
+        return -(-size // extent) * extent
+
+    async def usage(self, thin_pool: str = "") -> Usage:
+        """Return the usage of the volume group, or of `thin_pool` if given."""
+        if thin_pool:
+            fields = "lv_size,data_percent,lv_metadata_size,metadata_percent"
+            [pool] = await _report("lvs", "lv", fields, f"{self.name}/{thin_pool}")
+            data, metadata = (float(pool[key] or 0) / 100 for key in ("data_percent", "metadata_percent"))
+            total, spare = int(pool["lv_size"]), min(_SPARE_METADATA / int(pool["lv_metadata_size"]), 0.25)
+            return Usage(round(total * data), total, metadata / (1 - spare))
+        [group] = await _report("vgs", "vg", "vg_size,vg_free", self.name)
+        return Usage(int(group["vg_size"]) - int(group["vg_free"]), int(group["vg_size"]))
+
+    async def thin_pool(self) -> str:
+        """Return the name of the volume group's thin pool, or "" if it has none."""
+        found = await _report("lvs", "lv", "lv_name,segtype", self.name)
+        return next((str(one["lv_name"]) for one in found if one["segtype"] == "thin-pool"), "")
+
+    async def options(self, volume: str) -> str:
+        """Return the mount options stored for a logical volume, or "" if there are none."""
+        [found] = await _report("lvs", "lv", "lv_tags", f"{self.name}/{volume}")
+        tags = (tag for tag in found["lv_tags"].split(",") if tag.startswith(_OPTIONS_TAG))
+        return next(tags, "").removeprefix(_OPTIONS_TAG).replace("&", ",")
+
+    async def set_options(self, volume: str, options: str) -> None:
+        """Store the mount options of a logical volume in a tag."""
+        if (old := await self.options(volume)) != options:
+            args = [("--deltag", old)] if old else []
+            args += [("--addtag", options)] if options else []
+            tags = [part for word, value in args for part in (word, _OPTIONS_TAG + value.replace(",", "&"))]
+            await self._change("lvchange", *tags, f"{self.name}/{volume}")
+
+    async def create_thin_pool(self, name: str) -> None:
+        """Create a thin pool from all free space in the volume group."""
+        metadata = _metadata_for((await self.usage()).total)
+        await self._change(
+            *("lvcreate", "--yes", "--type", "thin-pool", "--extents", "100%FREE"),
+            *("--poolmetadatasize", _sectors(metadata), "--name", name, self.name),
+        )
+
+    async def grow_thin_pool(self, name: str) -> None:
+        """Extend the thin pool by all free space in the volume group, growing its metadata in proportion."""
+        whole, usage = f"{self.name}/{name}", await self.usage()
+        [pool] = await _report("lvs", "lv", "lv_metadata_size", whole)
+        metadata = await self.rounded(_metadata_for(usage.total))
+        # LVM keeps a spare copy of the metadata volume.
+        if 0 < 2 * (metadata - int(pool["lv_metadata_size"])) <= usage.total - usage.used:
+            await self._change("lvextend", "--poolmetadatasize", _sectors(metadata), whole)
+            usage = await self.usage()
+        if usage.used < usage.total:
+            await self._change("lvextend", "--extents", "+100%FREE", whole)
+
+    async def create_volume(self, volume: str, size: int, thin_pool: str = "") -> None:
+        """Create a logical volume, thinly provisioned if `thin_pool` is given."""
+        place = ("--virtualsize", _sectors(size), "--thinpool", thin_pool) if thin_pool else ("--size", _sectors(size))
+        await self._change("lvcreate", "--yes", "--wipesignatures", "y", *place, "--name", volume, self.name)
+
+    async def snapshot(self, source: str, target: str) -> None:
+        """Create a thin snapshot of a logical volume."""
+        args = ("--snapshot", "--setactivationskip", "n", "--name", target, f"{self.name}/{source}")
+        await self._change("lvcreate", "--yes", *args)
+
+    async def resize(self, volume: str, size: int) -> None:
+        """Resize a logical volume without regard to its contents."""
+        await self._change("lvresize", "--force", "--yes", "--size", _sectors(size), f"{self.name}/{volume}")
+
+    async def rename(self, volume: str, name: str) -> None:
+        """Rename a logical volume."""
+        await self._change("lvrename", self.name, volume, name)
+
+    async def delete(self, volume: str) -> None:
+        """Delete a logical volume if it exists."""
+        if volume in await self.volumes():
+            await self._change("lvremove", "--force", "--yes", f"{self.name}/{volume}")

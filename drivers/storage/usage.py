@@ -1,0 +1,32 @@
+"""Fill levels of the resources that a storage pool can run out of, and the warnings for them."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+
+@dataclass(frozen=True)
+class Gauge:
+    """The fill level of one pool resource, such as space or inodes. `fraction` is the used fraction; 1 means full."""
+
+    fraction: float
+    resource: str = "space"
+    advice: str = (
+        'delete containers, snapshots, volumes or images from it, or increase its "size" or grow the underlying storage'
+    )
+
+    def warning(self, pool: str) -> str:
+        """Return the warning for a pool that is running out of this resource."""
+        return f'Storage pool "{pool}" has used {min(self.fraction, 1):.0%} of its {self.resource}: {self.advice}'
+
+
+async def of_file_system(path: Path) -> list[Gauge]:
+    """Return the space and inode fill levels of a file system, computed as `df` does.
+
+    Free space that files cannot use is excluded: a small btrfs can be full at half of its size.
+    """
+    found = await trio.to_thread.run_sync(os.statvfs, path)
+    blocks, inodes = found.f_blocks - found.f_bfree, found.f_files - found.f_ffree
+    return [Gauge(blocks / (blocks + found.f_bavail or 1)), Gauge(inodes / (found.f_files or 1), "inodes")]

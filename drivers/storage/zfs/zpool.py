@@ -1,0 +1,168 @@
+"""Create, claim and release the root dataset of a ZFS pool, and the zpool, loop file or device under it.
+
+Ownership is recorded in a dataset property, so that foreign datasets are never adopted or deleted.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from lxdnode.drivers.command import retry_while_busy, run
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import backing_device
+from lxdnode.drivers.storage.base import DIRECTORIES, loop_file_path
+from lxdnode.drivers.storage.zfs.datasets import BUSY, NONE, Datasets, destroy, exists, get, zfs
+
+_OWNER_PROPERTY = "lxd-node:pool"
+"""Property that holds the state directory and name of the pool that owns a dataset."""
+_CREATED_PROPERTY = "lxd-node:made"
+"""Property that records what was created for the pool and is deleted with it: "zpool", "dataset" or unset."""
+_PROPERTIES = {"mountpoint": "legacy", "acltype": "posixacl", "xattr": "sa", "setuid": "on", "exec": "on"}
+
+
+class ZfsBacking:
+    """The backing storage of one ZFS pool. Methods are idempotent and raise `DriverError` on failure."""
+
+    def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
+        self._pool = pool
+        self._config = config
+        self._source = config.get("source", "")
+        self._file = loop_file_path(state, pool)
+        self._owner = f"{state}/{pool}"
+
+    @property
+    def dataset(self) -> str:
+        """The name of the dataset that contains the pool's volumes. It may not exist yet."""
+        return self._config.get("zfs.pool_name") or (self._source if self._is_dataset else self._pool)
+
+    @property
+    def _zpool(self) -> str:
+        return self.dataset.partition("/")[0]
+
+    @property
+    def _is_loop_backed(self) -> bool:
+        return self._source in ("", str(self._file))
+
+    @property
+    def _is_dataset(self) -> bool:
+        return bool(self._source) and not self._source.startswith("/")
+
+    async def is_claimed(self) -> bool:
+        """Return whether the root dataset exists and is marked as this pool's."""
+        return await exists(self.dataset) and (await get(self.dataset, _OWNER_PROPERTY))[0] == self._owner
+
+    async def claim(self) -> dict[str, str]:
+        """Create or adopt the root dataset, and return the configuration keys that locate it."""
+        size = ""
+        if not await self.is_claimed():
+            size = await self._make()
+        await self.create_type_datasets()
+        source = str(self._file) if self._is_loop_backed else self.dataset
+        return {"source": source, "size": size or self._config.get("size", ""), "zfs.pool_name": self.dataset}
+
+    async def create_type_datasets(self) -> None:
+        """Create the missing parent dataset of each volume type. A crash or an older version may have left some out."""
+        there = await Datasets(self.dataset).all()
+        for directory, _mode in DIRECTORIES.values():
+            if directory not in there:
+                await zfs("create", "-p", f"{self.dataset}/{directory}")
+
+    async def _make(self) -> str:
+        """Create or adopt the zpool or dataset. Returns the size of the loop file, or "" if there is none."""
+        if self._is_loop_backed:
+            size = self._config.get("size") or f"{backing_device.default_size_gib(self._file.parent.parent)}GiB"
+            async with Rollback() as undo:
+                undo.add(f"remove {self._file}", self._remove_file)
+                backing_device.create_sparse_file(self._file, parse_size(size))
+                await self._make_zpool(self._file)
+            return size
+        if self._is_dataset:
+            await self._adopt_dataset()
+        else:
+            device = backing_device.block_device(self._source)
+            await backing_device.require_blank(device)
+            await self._make_zpool(device)
+        return ""
+
+    async def _make_zpool(self, disk: Path) -> None:
+        if await exists(self._zpool):
+            raise DriverError(f'A zpool "{self._zpool}" already exists. Specify a different zfs.pool_name')
+        properties = {**_PROPERTIES, "compression": "on", _OWNER_PROPERTY: self._owner, _CREATED_PROPERTY: "zpool"}
+        args = [word for name, value in properties.items() for word in ("-O", f"{name}={value}")]
+        await run("zpool", "create", "-m", "legacy", *args, self.dataset, disk)
+
+    async def _adopt_dataset(self) -> None:
+        if self.dataset != self._source:
+            raise DriverError('invalid combination of "source" and "zfs.pool_name" property')
+        if not await exists(self._zpool):
+            raise DriverError(f'The zpool "{self._zpool}" does not exist')
+        await self._require_free()
+        args = [f"{name}={value}" for name, value in {**_PROPERTIES, _OWNER_PROPERTY: self._owner}.items()]
+        if not await exists(self.dataset):
+            options = [word for one in (*args, f"{_CREATED_PROPERTY}=dataset") for word in ("-o", one)]
+            await zfs("create", "-p", *options, self.dataset)
+            return
+        if len(await zfs("list", "-H", "-r", "-t", "all", "-o", "name", self.dataset)) > 1:
+            raise DriverError("Provided ZFS pool (or dataset) isn't empty")
+        await zfs("set", *args, self.dataset)
+
+    async def _require_free(self) -> None:
+        """Raise `DriverError` if the dataset belongs to another pool, or is inside one and would be deleted with it."""
+        found = self.dataset
+        while not await exists(found):
+            found = found.rpartition("/")[0]
+        [owner] = await get(found, _OWNER_PROPERTY)
+        if owner != NONE:
+            raise DriverError(f'LXD already uses ZFS dataset "{found}" for pool "{owner}"')
+
+    async def release(self) -> None:
+        """Delete all volumes, and the zpool, dataset and loop file if they were created for the pool.
+
+        Raises:
+            DriverError: That would destroy foreign datasets or clones.
+        """
+        if await self.is_claimed():
+            [made] = await get(self.dataset, _CREATED_PROPERTY)
+            datasets = Datasets(self.dataset)
+            await datasets.require_no_foreign(include_datasets=made != NONE)
+            if made == "zpool":
+                await retry_while_busy(lambda: run("zpool", "destroy", self.dataset), BUSY)
+            else:
+                await self._empty(datasets)
+                if made == "dataset":
+                    await destroy(self.dataset)
+                else:
+                    await zfs("inherit", _OWNER_PROPERTY, self.dataset)
+        self._remove_file()
+
+    async def _empty(self, datasets: Datasets) -> None:
+        """Delete the pool's datasets one by one. A recursive destroy would include foreign clones created meanwhile."""
+        directories = [directory for directory, _mode in DIRECTORIES.values()]
+        found = [name for name in await datasets.all() if name.partition("/")[0] in directories]
+        for name in sorted(found, key=lambda name: name in directories):
+            await datasets.delete(name)
+
+    async def grow(self) -> None:
+        """Grow a loop-backed zpool to the configured size."""
+
+        async def expand() -> None:
+            await run("zpool", "online", "-e", self._zpool, self._file)
+            await run("zpool", "sync", self._zpool)
+
+        if self._is_loop_backed:
+            await backing_device.grow(self._file, self._config.get("size", ""), expand)
+
+    def _remove_file(self) -> None:
+        if self._is_loop_backed:
+            self._file.unlink(missing_ok=True)
+
+    async def attach(self) -> None:
+        """Import the zpool if necessary, such as after a reboot. Does nothing if it does not exist."""
+        if self._config.get("zfs.pool_name") and not await exists(self._zpool):
+            where = ("-d", self._file.parent) if self._is_loop_backed else ()
+            try:
+                await run("zpool", "import", "-N", *where, self._zpool)
+            except DriverError as error:
+                if "no such pool" not in str(error):
+                    raise

@@ -1,0 +1,50 @@
+"""Types that identify a connection's peer and the authenticated caller of a request."""
+
+from contextvars import ContextVar
+from typing import Literal
+
+import msgspec
+
+current_requestor: ContextVar[str] = ContextVar("asking", default="")
+"""Requestor of the operation that the current task works for, or "" for the daemon's own work.
+
+A task that outlives its operation must reset this.
+"""
+
+
+class Peer(msgspec.Struct, frozen=True, kw_only=True):
+    """The remote end of a connection, as recorded when it was accepted.
+
+    `certificate` is the client certificate in DER format (b"" if there is none), and `fingerprint` is its SHA-256 in
+    hex. `uid`, `gid` and `pid` come from SO_PEERCRED.
+    """
+
+    kind: Literal["unix", "tls"]
+    address: str = ""
+    certificate: bytes = b""
+    fingerprint: str = ""
+    signed: bool = True
+    """False in PKI mode if the CA did not sign the certificate. Such a client is never trusted by its certificate."""
+    uid: int = -1
+    gid: int = -1
+    pid: int = -1
+
+
+class Caller(msgspec.Struct, frozen=True, kw_only=True):
+    """The authenticated identity behind an API request.
+
+    A request forwarded by a member keeps the original client's requestor and gains no privileges.
+
+    Attributes:
+        author: Requestor for the history: `unix:UID`, `certificate:FINGERPRINT`, `login:USER` or `member:NUMBER`.
+        member: ID of the cluster member that opened the connection, or None for a client.
+    """
+
+    peer: Peer
+    trusted: bool = False
+    author: str = ""
+    member: int | None = None
+    login: int = 0
+    """Revision of the secret that signed the caller's Candid login, or 0 if the caller has not logged in."""
+    origin: str | None = None
+    """Origin of the web page, if this is a cross-site browser request."""

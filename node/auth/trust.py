@@ -1,0 +1,279 @@
+"""Authenticate API callers by TLS certificate, Unix socket credentials or a Candid login.
+
+For a Candid login, the client presents a macaroon issued by this server and discharged by the identity server. Only the
+identity server sees passwords.
+"""
+
+import datetime
+from collections.abc import Mapping
+from types import ModuleType
+
+import msgspec
+import trio
+from cryptography import x509
+
+from lxdnode.drivers.config import InvalidKey
+from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.certificates.records import CERTIFICATES
+from lxdnode.node.errors import Forbidden, NodeError, Unavailable
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.settings import candid as rules
+from lxdnode.node.settings.keys import ORIGIN, SERVER_KEYS
+from lxdnode.node.settings.settings import Settings, value_of
+from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import View
+from lxdnode.raft.consensus.membership import is_removed
+
+NOTIFIER = "lxd-cluster-notifier"
+_PROTOCOL = "bakery-protocol-version"
+"""Header sent by clients that want to authenticate with a Candid login."""
+_KEY_FETCH_TIMEOUT = 5.0
+_KEY_TTL, _FAILURE_TTL = 60.0, 5.0
+"""Seconds to cache a successful and a failed key request to the identity server. Untrusted clients can trigger these.
+"""
+
+
+class _Info(msgspec.Struct, rename="pascal"):
+    """The identity server's response to GET /discharge/info."""
+
+    public_key: str
+
+
+class CandidLogins:
+    """Issues and verifies Candid logins. All members share the signing key, so a login is valid on every member."""
+
+    def __init__(self, store: Store, settings: Settings) -> None:
+        self._store = store
+        self._settings = settings
+        self._is_loaded = False
+        self._key_lock = trio.Lock()
+        self._key_cache: tuple[str, float, str | NodeError] = ("", 0.0, "")
+
+    @property
+    def server(self) -> str:
+        """URL of the Candid identity server, or "" if none is configured."""
+        return rules.identity_server(self._settings.get)
+
+    @property
+    def revision(self) -> int:
+        """Revision of the key that signs logins. Logins signed with an earlier revision are invalid."""
+        return rules.secret(self._store.view())[1]
+
+    def applies_to(self, headers: Mapping[str, str]) -> bool:
+        """Return whether a request is to be authenticated by a Candid login instead of a certificate."""
+        return _PROTOCOL in headers and self.server != ""
+
+    async def prepare(self) -> None:
+        """Import the macaroon library in a thread on first use, because that takes half a second."""
+        if not self._is_loaded:
+            await trio.to_thread.run_sync(_macaroons)
+            self._is_loaded = True
+
+    def user(self, headers: Mapping[str, str]) -> str:
+        """Return the logged-in user as NAME or NAME@DOMAIN, or "" if there is no valid login from an allowed domain."""
+        secret, _revision = rules.secret(self._store.view())
+        name: str = _macaroons().user(headers, secret) if secret else ""
+        domains = [one.strip() for one in self._settings.get("candid.domains").split(",") if one.strip()]
+        return name if not domains or name.partition("@")[2] in domains else ""
+
+    async def challenge(self, headers: Mapping[str, str]) -> tuple[int, bytes, dict[str, str]]:
+        """Return the (status, body, headers) of the response that makes a client log in with Candid.
+
+        Raises:
+            Unavailable: The identity server's public key cannot be fetched, or the settings have just changed.
+        """
+        if not self.revision:
+            requestor = f"member:{self._store.member}"
+            await self._store.transact(rules.ensure_secret, requestor=requestor, request="login")
+        revision, server = self.revision, self.server
+        public_key = self._settings.get("candid.api.key") or await self._key_of(server)
+        secret, now = rules.secret(self._store.view())
+        # Otherwise an identity server that is no longer trusted could authorize a login.
+        if not secret or now != revision:
+            raise Unavailable("The login configuration has just changed: try again")
+        answer: tuple[int, bytes, dict[str, str]] = _macaroons().offer(
+            headers, server, public_key, secret, self._settings.number("candid.expiry")
+        )
+        return answer
+
+    async def _key_of(self, server: str) -> str:
+        """Return the identity server's public key. The result is cached, and concurrent callers share one request."""
+        async with self._key_lock:
+            asked, until, _answer = self._key_cache
+            if asked != server or trio.current_time() > until:
+                answer = await self._fetch_key(server)
+                rest = _FAILURE_TTL if isinstance(answer, NodeError) else _KEY_TTL
+                self._key_cache = (server, trio.current_time() + rest, answer)
+            answer = self._key_cache[2]
+        if isinstance(answer, NodeError):
+            raise Unavailable(
+                f"Login is unavailable: cannot get the public key of the identity server {server}: {answer}"
+            )
+        return answer
+
+    async def _fetch_key(self, server: str) -> str | NodeError:
+        options = http_client.ConnectionOptions(proxies=Proxies.from_settings(self._settings.get))
+        with trio.move_on_after(_KEY_FETCH_TIMEOUT):
+            try:
+                answer = await http_client.fetch(f"{server.rstrip('/')}/discharge/info", options, limit=2**16)
+                key = answer.decode(_Info).public_key
+                SERVER_KEYS.check("candid.api.key", key)
+                return key or NodeError("the server returned an empty key")
+            except InvalidKey as error:
+                return NodeError(str(error))
+            except NodeError as error:
+                return error
+        return NodeError(f"no response in {_KEY_FETCH_TIMEOUT:g} s")
+
+
+class Authenticator:
+    """Authenticates connections against the local database, without waiting for a read barrier."""
+
+    def __init__(self, store: Store, settings: Settings, logins: CandidLogins) -> None:
+        self._store = store
+        self._settings = settings
+        self._logins = logins
+
+    def authenticate(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None:
+        """Authenticate a request, returning the trusted caller or None.
+
+        `headers` has lowercase names, and includes `origin` only for a cross-site request.
+        """
+        member = self.member_of(peer.fingerprint) if peer.fingerprint else 0
+        if member:
+            return Caller(peer=peer, trusted=True, author=f"member:{member}", member=member)
+        if headers.get("user-agent") == NOTIFIER:
+            return None
+        if peer.kind == "unix":
+            return Caller(peer=peer, trusted=True, author=f"unix:{peer.uid}")
+        origin = headers.get("origin")
+        if not _is_origin_allowed(origin, self._store.view()):
+            return None  # Browsers present their client certificate for any web page.
+        if self._logins.applies_to(headers):
+            user, login = self._logins.user(headers), self._logins.revision
+            return Caller(peer=peer, trusted=True, author=f"login:{user}", login=login, origin=origin) if user else None
+        if not peer.fingerprint or not self.is_client(peer):
+            return None
+        return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}", origin=origin)
+
+    def is_still_trusted(self, caller: Caller) -> bool:
+        """Return whether the caller of a running websocket or operation is still trusted.
+
+        Expiry of a login or certificate does not count, because it would interrupt long-running shells.
+        """
+        if self._has_lost_membership(caller):  # That member could have claimed any requestor.
+            return False
+        if caller.author.startswith("member:"):
+            return self.member_of(caller.peer.fingerprint) != 0
+        return not _is_revoked(caller, self._store.view())
+
+    def may_proceed(self, caller: Caller) -> bool:
+        """Return whether a caller is still trusted after waiting for a concurrency slot or for the request body.
+
+        For a forwarded request only the forwarding member is checked, because this member may not know the client yet.
+        """
+        return self.is_still_trusted(caller) if caller.member is None else not self._has_lost_membership(caller)
+
+    def _has_lost_membership(self, caller: Caller) -> bool:
+        """Return whether a request came from a member that is no longer trusted.
+
+        That applies if the member was removed, has since replaced the key it used (which a removed server may also
+        know), or belongs to a cluster that this server has left.
+        """
+        if caller.member is None:
+            return False
+        if self._store.view().get(MEMBERS, str(caller.member)) is None:
+            return True
+        is_revoked = self.is_key_revoked(caller.member, caller.peer.fingerprint)
+        return is_revoked or is_removed(self._store.log.state, caller.member)
+
+    def is_key_revoked(self, number: int, fingerprint: str) -> bool:
+        """Return whether a key fingerprint is no longer listed in the given member's record."""
+        found = self._store.view().get(MEMBERS, str(number))
+        return found is not None and fingerprint not in (found.fingerprint, found.next_fingerprint)
+
+    def member_of(self, fingerprint: str) -> int:
+        """Return the ID of the member that owns a key fingerprint, including joining members.
+
+        Returns 0 for an unknown key, and for a member that is removed or that peers report as removed.
+        """
+        for _id, member in self._store.view().all(MEMBERS):
+            if fingerprint in (member.fingerprint, member.next_fingerprint) and member.phase != "removed":
+                return 0 if self._store.log.is_reported_removed(member.number) else member.number
+        return 0
+
+    def reported_member_of(self, fingerprint: str) -> int:
+        """Return the ID that peers report for a key whose member joined while this one was offline, or 0.
+
+        Always 0 while there is a leader, which will replicate the member record. Such a peer may open only a Raft
+        connection.
+        """
+        log = self._store.log
+        number = log.reported_key_owner(fingerprint) if log.status().leader is None else 0
+        return number if self._store.view().get(MEMBERS, str(number)) is None else 0
+
+    async def wait_until_unconfirmed(self, fingerprint: str, number: int) -> None:
+        """Wait until peers no longer report a key as belonging to member `number`.
+
+        Waits forever once the database confirms the key. The reporting peer may have been removed and have invented the
+        ID, which would never be marked as removed.
+        """
+        log = self._store.log
+        await log.wait_until(
+            lambda: self.member_of(fingerprint) == number or log.reported_key_owner(fingerprint) != number
+        )
+        if self.member_of(fingerprint) == number:
+            await trio.sleep_forever()
+
+    def former_member_of(self, fingerprint: str) -> int:
+        """Return the highest ID of a removed member that owned a key fingerprint, or 0."""
+        removed = (member for _id, member in self._store.view().all(MEMBERS) if member.phase == "removed")
+        return max((member.number for member in removed if member.fingerprint == fingerprint), default=0)
+
+    def is_client(self, peer: Peer) -> bool:
+        """Return whether a peer's certificate is in the trust store and currently valid."""
+        return self._store.view().get(CERTIFICATES, peer.fingerprint) is not None and is_valid(peer)
+
+
+def is_valid(peer: Peer) -> bool:
+    """Return whether a peer's certificate is within its validity period and, in PKI mode, signed by the CA."""
+    now = datetime.datetime.now(datetime.UTC)
+    try:
+        certificate = x509.load_der_x509_certificate(peer.certificate)
+        return peer.signed and certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+    except (ValueError, x509.InvalidVersion):  # An older version may have accepted this certificate.
+        return False
+
+
+def check_still_trusted(caller: Caller, view: View) -> None:
+    """Check inside a transaction that the client is still trusted.
+
+    The member that authenticated the client may not have seen a revocation yet. Reading the trust records here makes
+    the transaction conflict with one.
+
+    Raises:
+        Forbidden: The client's trust has been revoked.
+    """
+    if caller.member is None and _is_revoked(caller, view):
+        raise Forbidden
+
+
+def _is_origin_allowed(origin: str | None, view: View) -> bool:
+    return origin is None or value_of(view, 0, ORIGIN) in ("*", origin)
+
+
+def _is_revoked(caller: Caller, view: View) -> bool:
+    if not _is_origin_allowed(caller.origin, view):
+        return True
+    kind, _, name = caller.author.partition(":")
+    if kind == "certificate":
+        return view.get(CERTIFICATES, name) is None
+    return kind == "login" and caller.login != rules.secret(view)[1]
+
+
+def _macaroons() -> ModuleType:
+    from lxdnode.node.auth import macaroons  # Imported lazily: few servers need it.
+
+    return macaroons

@@ -1,0 +1,70 @@
+"""The `daemon`, `waitready`, `shutdown` and `version` commands."""
+
+import importlib.metadata
+import time
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.output import progress
+from lxdnode.node.errors import NodeError
+from lxdnode.node.version import LXD_VERSION
+
+directory_option: Callable[[Any], Any] = click.option(
+    "--dir", "directory", metavar="DIR", help="State directory (default: $LXD_DIR, else /var/lib/lxd-node)."
+)
+
+
+@click.command()
+@directory_option
+@click.option("--logfile", metavar="FILE", help="Write the log to FILE instead of stderr.")
+@click.option("--group", metavar="GROUP", help="Group that may use the unix socket.")
+@click.option("--verbose", is_flag=True, help="Log informational messages.")
+@click.option("--debug", is_flag=True, help="Log debug messages.")
+def daemon(directory: str | None, logfile: str | None, group: str | None, verbose: bool, debug: bool) -> None:
+    """Run the daemon in the foreground.
+
+    SIGTERM and SIGINT stop the daemon and leave containers running. SIGPWR stops the containers first.
+    """
+    # Imported lazily, to keep the other commands fast.
+    from lxdnode.node.daemon import run
+
+    level = "debug" if debug else "info" if verbose else "warning"
+    try:
+        run(state_directory(directory), logfile=logfile, group=group, level=level)
+    except NodeError as error:
+        raise ApiError(str(error)) from error
+
+
+@click.command()
+@directory_option
+@click.option("--timeout", type=float, metavar="SECONDS", help="Maximum time to wait (default: no limit).")
+def waitready(directory: str | None, timeout: float | None) -> None:
+    """Wait until the daemon is ready and has started its containers."""
+    with progress("waiting for the daemon"):
+        Client(state_directory(directory)).wait_ready(timeout)
+
+
+@click.command()
+@directory_option
+@click.option(
+    "--timeout", type=float, metavar="SECONDS", help="Maximum time to wait for the daemon to exit (default: no limit)."
+)
+def shutdown(directory: str | None, timeout: float | None) -> None:
+    """Stop this member's containers and its daemon, and wait for the daemon to exit."""
+    client = Client(state_directory(directory), timeout)
+    with progress("stopping the containers"):
+        client.request("PUT", "/internal/shutdown")
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while client.socket.exists():
+            if deadline is not None and time.monotonic() >= deadline:
+                raise ApiError(f"the daemon is still running after {timeout:g} s; see its log")
+            time.sleep(0.05)
+
+
+@click.command()
+def version() -> None:
+    """Print the version of lxd-node and of the LXD API that it implements."""
+    click.echo(f"lxd-node {importlib.metadata.version('lxd-node')} (API of LXD {LXD_VERSION})")

@@ -1,0 +1,194 @@
+"""The `lxd-node init` command, which sets up a new server interactively, with defaults, or from a preseed."""
+
+import socket
+import sys
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import click
+import yaml
+
+from lxdnode.node.cli import preseed
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.cluster import confirm_certificate, fetch_certificate
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import progress
+from lxdnode.node.settings.keys import with_port
+
+_POOL = "default"
+_PORT = 8443
+_BACKENDS = ("btrfs", "ceph", "dir", "lvm", "zfs")
+
+
+@dataclass(frozen=True)
+class _AutoOptions:
+    """The options of `init --auto`. None means that an option was not given."""
+
+    network_address: str | None = None
+    network_port: int | None = None
+    trust_password: str | None = None
+    storage_backend: str | None = None
+    storage_create_device: str | None = None
+    storage_create_loop: int | None = None
+    storage_pool: str | None = None
+
+    @property
+    def creates_storage(self) -> bool:
+        return bool(self.storage_create_device or self.storage_create_loop)
+
+    def check(self) -> None:
+        """Raise click.UsageError, with LXD's text, if the options contradict each other."""
+        backend = self.storage_backend or "dir"
+        if backend not in _BACKENDS:
+            raise click.UsageError(
+                f"The requested backend '{backend}' isn't supported by lxd-node init: use one of {', '.join(_BACKENDS)}"
+            )
+        if backend == "dir" and (self.creates_storage or self.storage_pool):
+            raise click.UsageError(
+                "None of --storage-pool, --storage-create-device or --storage-create-loop may be used with the 'dir' "
+                "backend"
+            )
+        if self.storage_create_device and self.storage_create_loop:
+            raise click.UsageError("Only one of --storage-create-device or --storage-create-loop can be specified")
+        for option, value in (("--network-port", self.network_port), ("--trust-password", self.trust_password)):
+            if value and not self.network_address:
+                raise click.UsageError(f"{option} can't be used without --network-address")
+        if self.network_port and not self.address.endswith(f":{self.network_port}"):
+            raise click.UsageError("--network-address has a port that differs from --network-port")
+
+    @property
+    def address(self) -> str:
+        """The value of core.https_address, or "" for none."""
+        return with_port(self.network_address or "", self.network_port or _PORT)
+
+    @property
+    def pool(self) -> dict[str, Any]:
+        """The storage pool as a preseed entry.
+
+        With a new device or loop file, --storage-pool is the pool's name. Otherwise it is the pool's source.
+        """
+        size = f"{self.storage_create_loop}GB" if self.storage_create_loop else None
+        source = self.storage_create_device if self.creates_storage else self.storage_pool
+        return {
+            "name": self.storage_pool if self.storage_pool and self.creates_storage else _POOL,
+            "driver": self.storage_backend or "dir",
+            "config": {key: value for key, value in (("size", size), ("source", source)) if value},
+        }
+
+
+@click.command()
+@directory_option
+@click.option("--auto", is_flag=True, help="Do not prompt: set up a storage pool, a bridge and the default profile.")
+@click.option("--preseed", "from_yaml", is_flag=True, help="Read YAML in LXD's preseed format from standard input.")
+@click.option(
+    "--network-address", "--address", metavar="HOST", help="With --auto: address on which to serve the HTTPS API."
+)
+@click.option(
+    "--network-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help=f"With --auto: port of the HTTPS API (default: {_PORT}).",
+)
+@click.option(
+    "--trust-password", metavar="TEXT", help="With --auto: password that lets clients add their certificates."
+)
+@click.option("--storage-backend", metavar="DRIVER", help=f"With --auto: {', '.join(_BACKENDS)} (default: dir).")
+@click.option("--storage-create-device", metavar="DEVICE", help="With --auto: create the pool on this block device.")
+@click.option(
+    "--storage-create-loop",
+    type=click.IntRange(min=1),
+    metavar="SIZE",
+    help="With --auto: create the pool in a loop file of SIZE GB.",
+)
+@click.option(
+    "--storage-pool",
+    metavar="POOL",
+    help="With --auto: existing storage to use, or the name of the pool on a new device or loop file.",
+)
+def init(directory: str | None, auto: bool, from_yaml: bool, **given: Any) -> None:
+    """Set up a new server."""
+    options = _AutoOptions(**given)
+    if auto and from_yaml:
+        raise click.UsageError("Can't use --auto and --preseed together")
+    if not auto and options != _AutoOptions():
+        raise click.UsageError("Configuration flags require --auto")
+    options.check()
+    client = Client(state_directory(directory))
+    with progress("waiting for the daemon"):
+        client.wait_ready(30)
+    config_preseed = _read() if from_yaml else _defaults(client, options) if auto else _prompt(client)
+    with progress("setting up"):
+        preseed.apply(client, config_preseed)
+
+
+def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
+    """Return a preseed with a pool and a NAT bridge in the default profile, each only if the server has none yet."""
+    config = {"core.https_address": options.address, "core.trust_password": options.trust_password}
+    devices: dict[str, dict[str, str]] = {}
+    config_preseed: preseed.Preseed = {
+        "config": {key: value for key, value in config.items() if value},
+        "profiles": [{"name": "default", "devices": devices}],
+    }
+    if not client.request("GET", "/1.0/storage-pools"):
+        config_preseed["storage_pools"] = [options.pool]
+        devices["root"] = {"type": "disk", "path": "/", "pool": options.pool["name"]}
+    elif options.storage_backend:  # The other storage options require this one.
+        raise ApiError("Storage has already been configured. Add further pools with: lxc storage create")
+    if bridge := _new_bridge(client):
+        addresses = {"ipv4.address": "auto", "ipv6.address": "none"}
+        config_preseed["networks"] = [{"name": bridge, "type": "bridge", "config": addresses}]
+        devices["eth0"] = {"type": "nic", "nictype": "bridged", "parent": bridge, "name": "eth0"}
+    return config_preseed
+
+
+def _new_bridge(client: Client) -> str | None:
+    """Return the first free name `lxdbrN`, or None if there is a managed network or the default profile has a NIC."""
+    managed = {one["name"]: one["managed"] for one in client.request("GET", "/1.0/networks?recursion=1")}
+    devices = client.request("GET", "/1.0/profiles/default")["devices"].values()
+    if any(managed.values()) or any(device.get("type") == "nic" for device in devices):
+        return None
+    return next(name for name in map("lxdbr{}".format, count()) if name not in managed)
+
+
+def _read() -> preseed.Preseed:
+    try:
+        config_preseed = yaml.safe_load(sys.stdin)
+    except yaml.YAMLError as error:
+        raise ApiError(f"the preseed is not valid YAML: {error}") from error
+    if not isinstance(config_preseed, dict):
+        raise ApiError("the preseed must be a map with config, networks, storage_pools, profiles or cluster")
+    return config_preseed
+
+
+def _prompt(client: Client) -> preseed.Preseed:
+    """Build a preseed interactively, with questions like those of `lxd init`."""
+    if not click.confirm("Would you like to use clustering?", default=False):
+        address = click.prompt("Address for the API over TLS (empty: unix socket only)", default="", show_default=False)
+        password = click.prompt("Trust password", default="", hide_input=True, show_default=False) if address else ""
+        return _defaults(client, _AutoOptions(network_address=address, trust_password=password))
+    name = click.prompt("Name of this member", default=socket.gethostname())
+    address = with_port(click.prompt("Address of this member", type=str))
+    if not click.confirm("Join an existing cluster?", default=False):
+        password = click.prompt("Trust password for joining members", hide_input=True, confirmation_prompt=True)
+        options = _AutoOptions(network_address=address, trust_password=password)
+        return _defaults(client, options) | {"cluster": {"enabled": True, "server_name": name}}
+    return {"cluster": _prompt_join(name, address)}
+
+
+def _prompt_join(name: str, address: str) -> dict[str, Any]:
+    target = with_port(click.prompt("Address of a member of the cluster", type=str))
+    certificate = fetch_certificate(target)
+    confirm_certificate(certificate, None)
+    password = click.prompt("Trust password of the cluster", hide_input=True)
+    click.confirm("All existing data is lost when joining a cluster, continue?", default=False, abort=True)
+    source = click.prompt("Source of the storage pools on this member", default="", show_default=False)
+    return {
+        "enabled": True,
+        "server_name": name,
+        "server_address": address,
+        "cluster_address": target,
+        "cluster_certificate": certificate,
+        "cluster_password": password,
+        "member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": source}],
+    }

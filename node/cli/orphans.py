@@ -1,0 +1,104 @@
+"""The `lxd-node adopt` and `forget` commands for orphaned volumes, such as those newer than a restored backup."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import progress
+
+_dry_run = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
+_yes = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+_names = click.argument("names", nargs=-1, metavar="[NAME]...")
+
+
+@click.command()
+@directory_option
+@_dry_run
+@_yes
+@_names
+def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
+    """Recover containers, snapshots and custom volumes that exist on this member's pools but not in the database.
+
+    Their configuration is taken from a database saved by `lxd-node cluster restore` or `recover`, or else guessed.
+
+    NAME is a container (including its snapshots), CONTAINER/SNAPSHOT, a volume, or a full name from the listing.
+    Without NAME, everything is recovered.
+    """
+    client = Client(state_directory(directory))
+    found = _choose(client, names)
+    for item in found:
+        click.echo(f"{item['name']}: {item['source'] or 'not possible, ' + item['problem']}")
+    able = [item["name"] for item in found if not item["problem"]]
+    if dry_run or not able:
+        return
+    if not yes:
+        click.confirm("Adopt them?", abort=True)
+    _run_action(client, "adopt", able)
+
+
+@click.command()
+@directory_option
+@_dry_run
+@_yes
+@_names
+def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
+    """Delete data that exists on this member's pools but not in the database.
+
+    NAME is required and has the same form as for `adopt`.
+    """
+    client = Client(state_directory(directory))
+    found = _choose(client, names)
+    for item in found:
+        click.echo(item["name"])
+    if dry_run or not found:
+        return
+    if not names:
+        raise ApiError("specify what to delete: lxd-node forget NAME...")
+    if not yes:
+        click.confirm("Permanently delete their data?", abort=True)
+    _run_action(client, "forget", [item["name"] for item in found])
+
+
+def _choose(client: Client, names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the orphaned volumes that match the given names, or all of them if there are no names.
+
+    Raises:
+        ApiError: A name is ambiguous or matches nothing.
+    """
+    with progress("looking"):
+        items = client.request("GET", "/internal/unknown")
+    if not names:
+        return list(items)
+    chosen: set[str] = set()
+    for name in names:
+        meant = [item["name"] for item in items if name in (item["name"], _short(item["name"]))]
+        if len(meant) != 1:
+            raise ApiError(
+                f"{name} is ambiguous: it may be {' or '.join(meant)}"
+                if meant
+                else f"no unknown volume is named {name}"
+            )
+        chosen |= {item["name"] for item in items if _belongs(item["name"], meant[0])}
+    return [item for item in items if item["name"] in chosen]
+
+
+def _short(name: str) -> str:
+    """Strip the pool and volume type from a name of the form POOL/TYPE/NAME."""
+    return name.split("/", 2)[2]
+
+
+def _belongs(name: str, chosen: str) -> bool:
+    """Return whether the volume `name` is the volume `chosen` or one of its snapshots."""
+    return name == chosen or name.startswith(chosen.replace("/containers/", "/snapshots/", 1) + "/")
+
+
+def _run_action(client: Client, action: str, names: list[str]) -> None:
+    with progress(action):
+        done = client.request("POST", f"/internal/unknown/{action}", {"names": names})
+    failed = [f"{item['name']}: {item['problem']}" for item in done if item["problem"]]
+    click.echo(f"{len(done) - len(failed)} done")
+    if failed:
+        raise ApiError("; ".join(failed))

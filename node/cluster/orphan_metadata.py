@@ -1,0 +1,199 @@
+"""Recover the configuration of an orphaned volume, from a previous database of this member or from its files.
+
+This module only reads.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import metadata
+from lxdnode.drivers.images.architectures import canonical, host_architectures
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, Range
+from lxdnode.drivers.storage.base import Kind, Volume, rootfs_of
+from lxdnode.drivers.storage.keys import IDMAP_KEYS, LAST_MAP
+from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.node.cluster.raft_supervisor import STALE_MARKER, kept_databases
+from lxdnode.node.errors import NotFound
+from lxdnode.node.instances.backups import format as backup_format
+from lxdnode.node.instances.backups.format import BackupInstance
+from lxdnode.node.instances.backups.import_policy import privileged_settings_of_container
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS, PREFIX, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
+from lxdnode.node.storage.records import Volume as Custom
+from lxdnode.node.store.tables import View
+from lxdnode.raft import recovery
+from lxdnode.raft.storage.framing import CorruptionError
+
+logger = structlog.get_logger(__name__)
+_GUESSED = "inferred from its files, {}: review it before starting it"
+
+
+@dataclass(frozen=True)
+class OrphanMetadata:
+    """The recovered metadata of an orphaned volume.
+
+    Attributes:
+        record: The container, custom volume or volume snapshot that it was.
+        source: Description of where the metadata came from.
+        id: ID of the container.
+        volume: For a volume snapshot, the name of its custom volume.
+    """
+
+    record: BackupInstance | Custom | VolumeSnapshot
+    source: str
+    id: str = ""
+    volume: str = ""
+
+
+@dataclass(frozen=True)
+class PreviousDatabase:
+    """A previous database that was kept in the state directory.
+
+    Attributes:
+        member: This server's member ID in that database.
+        is_stale: The database was older than the host's state. It is then not used for ephemeral containers or those
+            with host privileges, because their files may belong to a different container by now.
+    """
+
+    name: str
+    view: View
+    member: int
+    is_stale: bool
+
+    def find(self, pool: str, volume: Volume) -> OrphanMetadata | None:
+        """Return this database's metadata for a volume on this server, or None."""
+        try:
+            if volume.kind is Kind.CUSTOM:
+                there = volumes_db.all_volumes(self.view, self.view.get_by_name(POOLS, pool)[0])
+                was = next(
+                    one for _id, one in there if to_driver_volume(one) == volume and self._can_access(pool, one.member)
+                )
+                return OrphanMetadata(was, f"as in {self.name}")
+            if volume.kind is Kind.CUSTOM_SNAPSHOT:
+                return self._find_snapshot(pool, volume.name)
+            return self._find_container(pool, *volume.name.split("/"))
+        except (NotFound, StopIteration):
+            return None
+
+    def _can_access(self, pool: str, member: int) -> bool:
+        """Return whether this server can access the volumes that a member had in a pool."""
+        return member == self.member or find_driver(self.view.get_by_name(POOLS, pool)[1].driver).is_shared
+
+    def _find_snapshot(self, pool: str, id: str) -> OrphanMetadata | None:
+        for owner, volume in volumes_db.all_volumes(self.view, self.view.get_by_name(POOLS, pool)[0]):
+            snapshot = self.view.get(VOLUME_SNAPSHOTS, id, owner)
+            if snapshot is not None and snapshot.phase == "created":
+                return OrphanMetadata(snapshot, f"{volume.name}/{snapshot.name}, as in {self.name}", volume=volume.name)
+        return None
+
+    def _find_container(self, pool: str, name: str, snapshot: str = "") -> OrphanMetadata | None:
+        id, record = self.view.get_by_name(CONTAINERS, name)
+        if record.pool != pool or not self._can_access(pool, record.member):
+            return None
+        found = expand(self.view, id)
+        if snapshot:
+            found = snapshot_db.as_container(self.view, id, snapshot_db.find(self.view, id, snapshot)[1])
+        if self.is_stale and (found.container.ephemeral or privileged_settings_of_container(self.view, found)):
+            return None
+        return OrphanMetadata(backup_format.to_backup_instance(found), f"as in {self.name}", id)
+
+
+def previous_databases(directory: Path) -> Iterator[PreviousDatabase]:
+    """Yield the previous databases in a state directory, newest first. This blocks while each is read and verified."""
+    kept = [path for _number, path in sorted(kept_databases(directory).items(), reverse=True)]
+    is_old = any((path / STALE_MARKER).exists() for path in kept)  # Earlier versions did not number them in order.
+    for path in kept:
+        try:
+            contents = recovery.read(path)
+        except (OSError, CorruptionError) as error:
+            logger.warning("failed to read a previous database", directory=str(path), error=str(error))
+        else:
+            yield PreviousDatabase(path.name, View(contents.state), contents.identity.member, is_old)
+
+
+def recover_metadata(
+    pool: str, volume: Volume, path: Path, known: Sequence[PreviousDatabase], host: Range | None
+) -> OrphanMetadata:
+    """Recover an orphaned volume's metadata from the first database that has it, or else from its files at `path`.
+
+    This call blocks.
+
+    Raises:
+        DriverError: A container volume has no valid rootfs, or no database knows a volume snapshot.
+    """
+    for store in known:
+        if found := store.find(pool, volume):
+            return _with_detected_idmap(found, path, host) if store.is_stale else found
+    if volume.kind is Kind.CUSTOM_SNAPSHOT:
+        raise DriverError(
+            "no previous database records which volume this snapshot belongs to: save any data you need, then "
+            "delete it with lxd-node forget"
+        )
+    if volume.kind is Kind.CUSTOM:
+        shifted = _detect_disk_idmap(path, host)
+        config = dict.fromkeys(IDMAP_KEYS, shifted) if idmap.decode(shifted) else {}
+        name = volume.name.removeprefix(PREFIX) or volume.name
+        custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
+        return OrphanMetadata(custom, "without configuration")
+    guessed = _infer_container(volume.name, path, host)
+    # The default profile may be stale too, with privileges that were since removed.
+    if any(store.is_stale for store in known):
+        return OrphanMetadata(msgspec.structs.replace(guessed, profiles=[]), _GUESSED.format("without profiles"))
+    return OrphanMetadata(guessed, _GUESSED.format("with the profile default"))
+
+
+def _with_detected_idmap(former: OrphanMetadata, path: Path, host: Range | None) -> OrphanMetadata:
+    """Return recovered metadata with the ID map that the files actually have. A stale map would shift them twice."""
+    was = former.record
+    if isinstance(was, BackupInstance):
+        key = "volatile.last_state.idmap"
+        maps = {key: _detect_disk_idmap(rootfs_of(path), host, was.config.get(key, ""))}
+    else:
+        maps = dict.fromkeys(IDMAP_KEYS, _detect_disk_idmap(path, host, was.config.get(LAST_MAP, "")))
+    return replace(former, record=msgspec.structs.replace(was, config={**was.config, **maps}))
+
+
+def _infer_container(name: str, volume: Path, host: Range | None) -> BackupInstance:
+    """Infer a container's configuration from its image metadata and the ownership of its files."""
+    rootfs = rootfs_of(volume)
+    architecture, properties = host_architectures()[0], dict[str, str]()
+    try:
+        image_metadata = metadata.decode(metadata.read_from_volume(volume) or b"")
+        properties = {f"image.{key}": value for key, value in image_metadata.properties.items() if key}
+        architecture = canonical(image_metadata.architecture)
+    except (DriverError, ValueError) as error:
+        logger.info("failed to read image metadata of orphaned volume", volume=str(volume), error=str(error))
+    return BackupInstance(
+        name=name,
+        architecture=architecture,
+        config=properties | {"volatile.last_state.idmap": _detect_disk_idmap(rootfs, host)},
+        profiles=["default"],
+        created_at=datetime.fromtimestamp(volume.stat().st_ctime, UTC),
+    )
+
+
+def _detect_disk_idmap(root: Path, host: Range | None, recorded: str = "") -> str:
+    """Infer the on-disk ID map from the owner of a volume's root directory.
+
+    Shifted files have an owner in the host's container ID range. A custom volume is often owned by a regular user, so
+    the `recorded` map is kept if it contains that owner.
+    """
+    owner, known = root.stat().st_uid, idmap.decode(recorded)
+    if idmap.contains_uid(known, owner):
+        user = idmap.to_container(known, owner, owner)[0]
+        if user == 0 or user % MIN_RANGE_SIZE:  # Other multiples are the first IDs of isolated containers.
+            return recorded
+    if host is None or owner < host.base:
+        return idmap.encode(())
+    return idmap.encode(
+        host.full_map() if owner < host.base + MIN_RANGE_SIZE else host.isolated_map(owner, MIN_RANGE_SIZE)
+    )

@@ -1,0 +1,242 @@
+"""List, adopt and delete orphaned volumes: those in this member's pools that have no database record.
+
+Orphans result from restoring a database backup or from copying data into a pool. They are adopted or deleted only on
+request.
+"""
+
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import msgspec
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
+from lxdnode.node.cluster import orphan_metadata
+from lxdnode.node.cluster.orphan_metadata import OrphanMetadata
+from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import name_reservations as container_name_reservations
+from lxdnode.node.instances.backups import importer
+from lxdnode.node.instances.backups.format import BackupInstance
+from lxdnode.node.instances.records import CONTAINERS, KIND, overlay
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.members.db import name_of
+from lxdnode.node.profiles.records import KIND as PROFILE
+from lxdnode.node.state import Node
+from lxdnode.node.storage import name_reservations, volumes_db
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
+from lxdnode.node.storage.records import Volume as Custom
+from lxdnode.node.storage.snapshots_db import check_name_available
+from lxdnode.node.store.tables import Tx, View
+
+
+class OrphanResult(msgspec.Struct):
+    """The result for one orphaned volume.
+
+    Attributes:
+        name: Path of the volume, such as `POOL/containers/NAME`.
+        source: Where its recovered metadata came from.
+        problem: Why it cannot be adopted or deleted.
+    """
+
+    name: str
+    source: str = ""
+    problem: str = ""
+
+
+@dataclass(frozen=True)
+class _Orphan:
+    pool: str
+    volume: Volume
+
+    @property
+    def name(self) -> str:
+        return f"{self.pool}/{self.volume.path}"
+
+
+class Orphans:
+    """Lists, adopts and deletes orphaned volumes, identified by path. A failure for one does not affect the others."""
+
+    def __init__(self, node: Node, resources: ResourceManagers) -> None:
+        self._node = node
+        self._storage = resources.storage
+        self._containers = resources.containers
+
+    async def scan(self) -> list[OrphanResult]:
+        """Return all orphaned volumes, each with the result that adopting it would have."""
+        tx = Tx(self._node.log.state)  # One dry-run transaction for all, since a snapshot needs its container.
+
+        async def write(found: _Orphan, recovered: OrphanMetadata) -> None:
+            self._write_records(tx, found, recovered)
+
+        return await self._for_each(await self._find_all(), write)
+
+    async def adopt(self, names: Collection[str], requestor: str) -> list[OrphanResult]:
+        """Recreate the container, snapshot and custom volume records of orphans. A running container keeps running."""
+        await self._node.wait_until_ready()
+        storage = self._storage
+
+        async def take(found: _Orphan, recovered: OrphanMetadata) -> None:
+            id = await self._node.store.transact(
+                lambda tx: self._write_records(tx, found, recovered), requestor=requestor, request=f"adopt {found.name}"
+            )
+            if storage.shared.is_shared(found.pool):  # It may not be active on any member.
+                await storage.driver(found.pool).activate(found.volume)
+            if found.volume.kind is Kind.CONTAINER:
+                storage.link(found.volume.name, storage.container_path(found.pool, found.volume.name))
+                await self._containers.runner.reattach(id)
+            elif found.volume.kind is Kind.SNAPSHOT:
+                storage.snapshots.link(found.pool, found.volume.name.partition("/")[0])
+
+        async with self._locked_orphans(names) as volumes:
+            return await self._for_each(volumes, take)
+
+    async def forget(self, names: Collection[str]) -> list[OrphanResult]:
+        """Delete the named orphaned volumes."""
+        await self._node.wait_until_ready()
+        runtime, done = self._containers.runner.runtime, []
+        async with self._locked_orphans(names) as volumes:
+            running = dict(await trio.to_thread.run_sync(lambda: list(runtime.scan())))
+            for found in volumes:
+                item = OrphanResult(found.name, "deleted")
+                try:
+                    if found.volume.kind is Kind.CONTAINER and found.volume.name in running:
+                        raise NodeError("the container is running: adopt it, then stop and delete it")
+                    await self._delete(found)
+                except (NodeError, DriverError) as error:
+                    item = OrphanResult(found.name, problem=str(error))
+                done.append(item)
+        return done
+
+    @asynccontextmanager
+    async def _locked_orphans(self, names: Collection[str]) -> AsyncIterator[list[_Orphan]]:
+        """Yield the named orphans, while blocking other adoptions and deletions on this member.
+
+        Raises:
+            NodeError: It cannot currently be confirmed that they are orphaned.
+        """
+        async with self._node.locks.hold("unknown", "adopt or forget"):
+            if await self._node.store.barrier() is not None:
+                raise NodeError(
+                    "Cannot confirm which volumes are orphaned without quorum: try again when a majority of "
+                    "the members is online"
+                )
+            if self._node.locks.is_any_object_held:
+                # A volume that is being renamed has a name with no record yet.
+                raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
+            chosen = [found for found in await self._find_all() if found.name in names]
+            for found in chosen:
+                _check_not_reserved(self._node.store.view(), found)
+            yield chosen
+
+    async def _delete(self, found: _Orphan) -> None:
+        """Delete an orphaned volume, and its symlink unless that points to a same-named container in another pool."""
+        driver = self._storage.driver(found.pool)
+        await driver.delete_volume(found.volume)
+        container = found.volume.name.partition("/")[0]
+        link = self._node.directory / DIRECTORIES[found.volume.kind][0] / container
+        target = driver.path(Volume(found.volume.kind, container))
+        if link.is_symlink() and link.readlink() == target and not target.exists():
+            link.unlink()
+
+    async def _find_all(self) -> list[_Orphan]:
+        return [_Orphan(*one) for one in await self._storage.all_orphans(self._node.store.view())]
+
+    async def _for_each(
+        self, volumes: list[_Orphan], work: Callable[[_Orphan, OrphanMetadata], Awaitable[None]]
+    ) -> list[OrphanResult]:
+        """Recover the metadata of each orphaned volume, call `work` with it, and return the results."""
+        stores = (
+            await trio.to_thread.run_sync(lambda: list(orphan_metadata.previous_databases(self._node.directory)))
+            if volumes
+            else []
+        )
+        done, host = [], self._containers.runner.range
+        for found in volumes:
+            try:
+                async with self._storage.driver(found.pool).mounted(found.volume) as path:
+                    recovered = await trio.to_thread.run_sync(
+                        orphan_metadata.recover_metadata, found.pool, found.volume, path, stores, host
+                    )
+                await work(found, recovered)
+                done.append(OrphanResult(found.name, recovered.source))
+            except (NodeError, DriverError) as error:
+                done.append(OrphanResult(found.name, problem=str(error)))
+        return done
+
+    def _write_records(self, tx: Tx, found: _Orphan, recovered: OrphanMetadata) -> str:
+        """Write the records for an orphaned volume, and return the ID of its container or custom volume.
+
+        Raises:
+            NodeError: The volume cannot be adopted.
+        """
+        if isinstance(recovered.record, Custom):
+            pool_id, pool = tx.get_by_name(POOLS, found.pool)
+            fresh = msgspec.structs.replace(recovered.record, member=self._node.member)
+            id = volumes_db.reserve(tx, pool_id, pool, fresh)
+            volumes_db.mark_created(tx, pool_id, id)
+            return id
+        if isinstance(recovered.record, VolumeSnapshot):
+            return self._write_snapshot(tx, found, recovered.volume, recovered.record)
+        saved = _adapt_to_cluster(tx, recovered.record, found.pool)
+        if found.volume.kind is Kind.SNAPSHOT:
+            id = self._parent_container_id(tx, found)
+            snapshot_db.add(tx, id, importer.snapshot_from_backup(tx, saved))
+            return id
+        _check_name(tx, found)
+        id = recovered.id if recovered.id and tx.get(CONTAINERS, recovered.id) is None else str(uuid.uuid4())
+        instance_db.reserve(tx, id, importer.spec_from_backup(saved.name, saved, ""), self._containers.host, "")
+        instance_db.mark_created(tx, id)
+        return id
+
+    def _write_snapshot(self, tx: Tx, found: _Orphan, volume: str, snapshot: VolumeSnapshot) -> str:
+        id = volumes_db.find(tx, {"pool": found.pool, "source": volume}, self._node.member)
+        if id is None:
+            raise NodeError(f"there is no volume {volume} on this pool")
+        check_name_available(tx, id, snapshot.name)
+        tx.put(VOLUME_SNAPSHOTS, found.volume.name, snapshot, id)
+        return id
+
+    def _parent_container_id(self, tx: Tx, found: _Orphan) -> str:
+        """Return the ID of an orphaned snapshot's container, or raise NodeError if it is not on the same member and
+        pool.
+        """
+        name = found.volume.name.partition("/")[0]
+        id = tx.find(KIND, name)
+        record = tx.get(CONTAINERS, id) if id else None
+        if id is None or record is None or (record.member, record.pool) != (self._node.member, found.pool):
+            raise NodeError(f"there is no container {name} on this pool")
+        return id
+
+
+def _check_not_reserved(view: View, found: _Orphan) -> None:
+    """Raise NodeError if a volume may belong to an unfinished rename or move, here or on another member of a shared
+    pool.
+    """
+    name, is_custom = found.volume.name.partition("/")[0], found.volume.kind is Kind.CUSTOM
+    if name_reservations.is_reserved(view, name) if is_custom else container_name_reservations.is_reserved(view, name):
+        raise NodeError(f"{found.name} may belong to an unfinished rename or move, which its member will complete")
+
+
+def _check_name(tx: Tx, found: _Orphan) -> None:
+    """Raise NodeError if an existing container has the same name as an orphaned one."""
+    name = found.volume.name
+    if tx.find(KIND, name) is not None:
+        member = name_of(tx, instance_db.owner(tx, name))
+        raise NodeError(
+            f"a container {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
+            f"adopt this volume, or delete this volume (lxd-node forget {found.name})"
+        )
+
+
+def _adapt_to_cluster(tx: Tx, saved: BackupInstance, pool: str) -> BackupInstance:
+    """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
+    names = [name for name in saved.profiles if tx.find(PROFILE, name) is not None]
+    there = [profile for _, profile in find_profiles_for_create(tx, names)]
+    devices = snapshot_db.with_root_pool(saved.devices, overlay(there, {}, saved.devices)[1], pool)
+    return msgspec.structs.replace(saved, profiles=names, devices=devices)

@@ -1,0 +1,95 @@
+"""Per-resource hooks that run when cluster membership changes."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Protocol
+
+from lxdnode.node.cluster import restore_cleanup
+from lxdnode.node.errors import Invalid
+from lxdnode.node.images.images import Images
+from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.records import POOLS, Pool
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.node import RaftNode
+
+
+class MembershipHooks(Protocol):
+    """The hooks that each resource type provides for the removal of a member."""
+
+    def check_removable(self, view: View, number: int) -> None:
+        """Raise NodeError if removing a member would lose data."""
+
+    def remove_member(self, tx: Tx, number: int) -> None:
+        """Delete the records that belong to a removed member."""
+
+
+@dataclass(frozen=True)
+class ResourceManagers:
+    """The managers of all resource types, in the order in which a member removal calls them."""
+
+    containers: ContainerManager
+    images: Images
+    storage: Storage
+    networks: Networks
+
+    def __iter__(self) -> Iterator[MembershipHooks]:
+        return iter((self.containers, self.images, self.storage, self.networks))
+
+    def remove_other_members(self, tx: Tx, own: int, *, is_stale: bool) -> None:
+        """Forcibly remove all members other than `own`, along with their records.
+
+        Args:
+            is_stale: The database is older than this host's state, and no member will be left to update it. This
+                member's container and volume records are then deleted too.
+        """
+        for _id, member in list(tx.all(MEMBERS)):
+            if member.number != own and member.phase != "removed":
+                member_db.remove(tx, member)
+                for manager in self:
+                    manager.remove_member(tx, member.number)
+        if is_stale:
+            restore_cleanup.drop_in_progress(tx, own)
+            # The files under a name may belong to another object by now, or have been shifted. They can be adopted
+            # later.
+            self.containers.remove_member(tx, own)
+            self.storage.delete_volume_records(tx, own)
+
+    def check_empty(self, view: View, own: int) -> None:
+        """Raise Invalid if a joining server has containers, images or custom volumes, whose records would be lost."""
+        found = {
+            "containers": [record.name for _id, record in view.all(CONTAINERS)],
+            "images": self.images.fingerprints(view),
+            "custom volumes": self.storage.custom_volumes(view, own),
+        }
+        if kept := [f"{kind}: {', '.join(names)}" for kind, names in found.items() if names]:
+            raise Invalid(f"This server still has {' and '.join(kept)}. Delete them, then join")
+
+    async def create_all_on_host(self) -> None:
+        """Create the cluster's storage pools and networks on this host as part of a join."""
+        await self.storage.create_all_on_host()
+        await self.networks.create_all_on_host()
+
+    async def remove_created_by_join(self, view: View, own: int, before: RaftNode) -> None:
+        """Remove the pools and networks that a failed join created.
+
+        Pools that were in the database `before` the join are kept, because a driver adopts existing storage that is
+        marked as its pool's. A pool with volumes is always kept.
+        """
+        former = {(pool.name, _source(pool, before.identity.member)) for _id, pool in View(before.state).all(POOLS)}
+        found = {pool.name for _id, pool in view.all(POOLS) if (pool.name, _source(pool, own)) in former}
+        await self.storage.remove_all_from_host(only_created_by_join=True, kept=found)
+        await self.networks.remove_all_from_host(only_created_by_join=True)
+
+    async def remove_all_from_host(self) -> None:
+        """Remove all storage pools and networks from this host when it leaves the cluster."""
+        await self.storage.remove_all_from_host()
+        await self.networks.remove_all_from_host()
+
+
+def _source(pool: Pool, member: int) -> str:
+    return pool.config_for(member).get("source", "")

@@ -1,0 +1,229 @@
+"""Resynchronize a lost or damaged database from the other cluster members, before the daemon does anything else.
+
+A local state file lists the members to ask. raft/DESIGN.md explains why the procedure is safe. A standalone server
+refuses to start instead, because no other server has its data.
+"""
+
+from functools import partial
+from math import inf
+from pathlib import Path
+from urllib.parse import quote
+
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+
+from lxdnode.node.cluster.accept_join import PeerInfo, peer_infos, resolve_member
+from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http.connection import request
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.members.db import is_clustered, members
+from lxdnode.node.members.peers import dial_member, dial_raft
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.store.tables import View
+from lxdnode.node.tls import keypair
+from lxdnode.node.trio_util import run_until
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.node import RaftNode
+from lxdnode.raft.storage.log import Identity
+
+logger = structlog.get_logger(__name__)
+
+KIND, NAME = "cluster", "members"
+RETRY_INTERVAL = 1.0
+"""Seconds between rounds of requests to all members. There is no event when an offline member returns."""
+REQUEST_TIMEOUT = 15.0
+_MAX_RESPONSE_SIZE = 256 << 10
+"""Maximum response size in bytes, enough for 1000 members. Decoding a huge malicious response would time out the
+others.
+"""
+WRITE_RETRY_INTERVAL = 10.0
+"""Seconds between attempts to write the member list after a disk error."""
+DAMAGED_DIRECTORY = "raft.damaged"
+"""Name of the directory in which the damaged database is kept for inspection."""
+_DISPUTED = "the members contradict each other: disconnect any server that was removed, and restart this one"
+
+
+class SavedMembership(msgspec.Struct, frozen=True):
+    """Local state file with this server's cluster identity and the list of all members, including itself.
+
+    The first release omits the server itself, and therefore rewrites the file after a downgrade. That matters because
+    the old file would say that the members present their own keys.
+    """
+
+    identity: Identity
+    members: list[PeerInfo]
+
+
+class ResyncResponse(msgspec.Struct, frozen=True):
+    """Response of a member that has recorded another member's database loss.
+
+    Attributes:
+        term: Raft term at which the new log may begin.
+        index: Raft index at which the new log may begin.
+        members: The other members at that point. The first release does not send them.
+    """
+
+    identity: Identity
+    term: int
+    index: int
+    members: list[PeerInfo] = []
+
+
+async def persist_membership(notes: LocalState, raft: RaftNode) -> None:
+    """Save the member list to a local state file whenever it changes, until cancelled."""
+    async with raft.watch(MEMBERS.name) as changes:
+        while True:
+            pause = inf
+            try:
+                _save_membership(notes, raft)
+            except OSError as error:  # A full disk must not crash the daemon.
+                logger.warning("failed to save the list of cluster members, will retry", error=str(error))
+                pause = WRITE_RETRY_INTERVAL
+            with trio.move_on_after(pause):
+                await anext(changes)
+
+
+def _save_membership(notes: LocalState, raft: RaftNode) -> None:
+    view, identity = View(raft.state), raft.identity
+    if not is_clustered(view):
+        notes.delete(KIND, NAME)
+        return
+    membership = SavedMembership(identity, peer_infos(members(view)))
+    if notes.get(KIND, NAME, SavedMembership) != membership:
+        notes.put(KIND, NAME, membership)
+
+
+def load_membership(notes: LocalState) -> SavedMembership | None:
+    """Return the saved identity and the list of other members, or None if this server has no other members."""
+    membership = notes.get(KIND, NAME, SavedMembership)
+    others = [one for one in membership.members if one.number != membership.identity.member] if membership else []
+    return replace(membership, members=others) if membership and others else None
+
+
+class Removed(Exception):
+    """This server was removed from its cluster, so its lost database cannot be resynchronized."""
+
+
+class Resync:
+    """Rebuilds this member's lost database from the other cluster members."""
+
+    def __init__(self, directory: Path, membership: SavedMembership, sessions: RaftSupervisor) -> None:
+        self._directory = directory
+        self._membership = membership
+        self._sessions = sessions
+        self._responses: dict[int, ResyncResponse | None] = {}  # None means "this server was removed"
+        self._last_warning: dict[int, str] = {}
+        self._start: ResyncResponse
+        self._session: RaftSession | None = None
+        pair = keypair.load(directory, "cluster")
+        self._cluster_certificate = pair.certificate if pair else ""
+
+    async def run(self, cause: Exception) -> RaftNode:
+        """Resynchronize, and return a Raft node that has everything committed before the resynchronization began.
+
+        This waits indefinitely for the other members, and logs while it does.
+
+        Raises:
+            Removed: This server was removed from the cluster. The next start does not ask again.
+        """
+        logger.error("the database is damaged: resynchronizing from the other members", reason=str(cause))
+        while (session := await self._fetch()) is None:  # noqa: ASYNC110 - no poll: who lies must not keep all busy
+            await trio.sleep(RETRY_INTERVAL)
+        await self._sessions.replace_lost(session, DAMAGED_DIRECTORY)
+        logger.warning(
+            "database resynchronization complete", index=session.log.state.index, damaged_one=DAMAGED_DIRECTORY
+        )
+        return session.log
+
+    async def _fetch(self) -> RaftSession | None:
+        """Return a Raft session that has caught up, or None if it learns that the cluster has excluded this member."""
+        start = self._start = await self._get_start_position()
+        others = [one.number for one in start.members]
+        session = self._session = await self._sessions.start_resync(
+            start.identity, others, term=start.term, index=start.index, dial=self._dial
+        )
+
+        def is_excluded() -> bool:
+            return session.log.is_removed or session.log.is_superseded
+
+        await run_until(session.log.wait_until_caught_up, partial(session.log.wait_until, is_excluded))
+        if not is_excluded():
+            return session
+        await self._sessions.discard(session)
+        self._session, self._responses = None, {}
+        return None
+
+    async def _get_start_position(self) -> ResyncResponse:
+        """Ask all members to record the loss, and return a response whose sender the other responders list as a member.
+
+        A member in the saved list may have been removed since. Responses are kept across rounds, so a malicious server
+        gains nothing by waiting.
+        """
+        while True:
+            async with trio.open_nursery() as nursery:
+                for other in self._membership.members:
+                    if other.number not in self._responses:
+                        nursery.start_soon(self._query_member, other)
+            if self._responses and not any(self._responses.values()):
+                LocalState(self._directory / "notes").delete(KIND, NAME)
+                raise Removed
+            for other in self._membership.members:
+                if start := self._responses.get(other.number):
+                    if self._is_undisputed(other):
+                        return start
+                    self._warn(other, _DISPUTED)
+            await trio.sleep(RETRY_INTERVAL)
+
+    def _is_undisputed(self, other: PeerInfo) -> bool:
+        """Return whether all other responders list a member, by ID or by key, since a rejoined member has a new ID."""
+        return all(
+            start and any(one.number == other.number or one.fingerprint == other.fingerprint for one in start.members)
+            for number, start in self._responses.items()
+            if number != other.number
+        )
+
+    async def _query_member(self, other: PeerInfo) -> None:
+        try:
+            with trio.fail_after(REQUEST_TIMEOUT):
+                self._responses[other.number] = await self._request(other)
+        except (NodeError, msgspec.ValidationError, trio.TooSlowError) as error:
+            self._warn(other, str(error)[:500] or "no response")
+
+    def _warn(self, other: PeerInfo, message: str) -> None:
+        if self._last_warning.get(other.number) != message:
+            logger.warning("cannot resynchronize from member yet", member=other.number, error=message)
+        self._last_warning[other.number] = message
+
+    async def _request(self, other: PeerInfo) -> ResyncResponse | None:
+        """Get this member's fencing token, lost with the database, from another member and report the loss with it."""
+        start = await self._report_loss(other, "unknown")
+        while isinstance(
+            start, str
+        ):  # Repeat if the other member was behind. `REQUEST_TIMEOUT` bounds a malicious one.
+            start = await self._report_loss(other, start)
+        if start is None or start.members:
+            return start
+        # The first release sends no member list, and other members may have been downgraded to it too.
+        return replace(start, members=[replace(one, proves=False) for one in self._membership.members])
+
+    async def _report_loss(self, other: PeerInfo, life: str) -> ResyncResponse | str | None:
+        """Report the database loss to one member, and return its response. None means that this server was removed."""
+        path = f"/internal/cluster/refetch?life={quote(life, safe='')}"
+        stream = await dial_member(self._directory, other.address, other.pins(self._cluster_certificate))
+        try:
+            answer = await request(stream, "POST", path, limit=_MAX_RESPONSE_SIZE)
+        finally:
+            await trio.aclose_forcefully(stream)
+        return None if answer.status == 404 else msgspec.convert(answer.metadata(), ResyncResponse | str)
+
+    async def _dial(self, number: int) -> trio.abc.Stream:
+        return await dial_raft(self._directory, partial(self._resolve_member, number))
+
+    def _resolve_member(self, number: int) -> tuple[str, set[str]]:
+        """Return a member's address and accepted fingerprints, from the response until the database has caught up."""
+        state = self._session.log.state if self._session else State()
+        view = View(state if state.index >= self._start.index else State())
+        return resolve_member(view, self._start.members, self._cluster_certificate, number)

@@ -1,0 +1,265 @@
+"""Transaction functions for the phases and per-member state of networks and storage pools."""
+
+import uuid
+from collections.abc import Callable, Collection, Mapping
+
+import msgspec
+
+from lxdnode.drivers.config import without_empty
+from lxdnode.node.cluster_resources.records import D, MemberState, PreviousConfig, ResourceType
+from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.store.tables import Tx, View
+
+
+def active_member_ids(view: View) -> list[int]:
+    """Return the IDs of the active cluster members."""
+    return [member.number for member in members(view)]
+
+
+def participating_member_ids(view: View) -> list[int]:
+    """Return the IDs of the members that must have every network and pool, including joining members."""
+    return sorted(member.number for _id, member in view.all(MEMBERS) if member.phase != "removed")
+
+
+def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config: Mapping[str, str]) -> None:
+    """Define a pending resource on one member, as `--target` does. `fresh` is stored if the resource is new."""
+    for key in sorted(config):
+        if (declared := resource_type.keys.find(key)) is None or not declared.member:
+            raise NodeError(f"Config key '{key}' may not be used as node-specific key")
+    id = tx.find(resource_type.kind, fresh.name)
+    record = fresh if id is None else tx.get(resource_type.table, id)
+    assert record is not None
+    if record.phase != "defined":
+        raise NodeError(resource_type.messages.not_pending)
+    if str(member) in record.parts:
+        raise Invalid(resource_type.messages.already_defined.format(member=name_of(tx, member)))
+    id = id or _name(resource_type, tx, fresh.name)
+    parts = {**record.parts, str(member): MemberState(config=without_empty(config))}
+    tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
+
+
+def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, me: int) -> str:
+    """Begin creating a resource on all members, and return its ID.
+
+    The resource is either new or already defined on every member. `fresh.config` may contain member-specific keys only
+    if there is a single member.
+    """
+    present, config = active_member_ids(tx), without_empty(fresh.config)
+    own = resource_type.keys.member_keys(config)
+    if len(present) > 1 and own:
+        raise NodeError(
+            f"Config key '{min(own)}' is node-specific: define it for each member (--target MEMBER), then create it "
+            "without these keys"
+        )
+    id = tx.find(resource_type.kind, fresh.name)
+    parts = {str(number): MemberState() for number in participating_member_ids(tx)}
+    if id is not None:
+        parts |= _defined_parts(resource_type, tx, id)
+    else:
+        id = _name(resource_type, tx, fresh.name)
+    if own:
+        parts[str(me)] = MemberState(config=own)
+    shared = {key: value for key, value in config.items() if key not in own}
+    tx.put(resource_type.table, id, msgspec.structs.replace(fresh, config=shared, phase="creating", parts=parts))
+    return id
+
+
+def _defined_parts(resource_type: ResourceType[D], tx: Tx, id: str) -> dict[str, MemberState]:
+    record = tx.get(resource_type.table, id)
+    if record is None or record.phase != "defined":
+        raise Invalid(resource_type.messages.already_exists)
+    missing = [name_of(tx, number) for number in active_member_ids(tx) if str(number) not in record.parts]
+    if missing:
+        raise NodeError(resource_type.messages.not_defined_on_members.format(members=", ".join(missing)))
+    return dict(record.parts)
+
+
+def _name(resource_type: ResourceType[D], tx: Tx, name: str) -> str:
+    id = str(uuid.uuid4())
+    tx.register_name(resource_type.kind, name, id, resource_type.messages.already_exists)
+    return id
+
+
+def report(resource_type: ResourceType[D], tx: Tx, id: str, member: int, part: MemberState) -> None:
+    """Record a member's result for a resource.
+
+    Does nothing if the resource is gone or the state is unchanged. A result for an older version is ignored, since
+    another report will follow.
+    """
+    record = tx.get(resource_type.table, id)
+    if record is None or part.seen != record.version or record.parts.get(str(member)) == part:
+        return
+    parts = {**record.parts, str(member): part}
+    tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
+
+
+def finalize(resource_type: ResourceType[D], tx: Tx, id: str, reachable: Collection[int]) -> dict[str, str]:
+    """Finalize a creation or update, rolling it back if a member failed. Return the failure reasons by member name.
+
+    Unreachable members and members that have not reported are ignored.
+    """
+    record = tx.get(resource_type.table, id)
+    if record is None or not is_unfinished(record) or record.phase == "deleting":
+        return {}
+    failed = failures(record, tx, reachable)
+    if not failed:
+        tx.put(resource_type.table, id, msgspec.structs.replace(record, phase="created", replaced=None))
+    elif record.replaced is None:
+        mark_deleting(resource_type, tx, id)
+    else:
+        tx.put(resource_type.table, id, _restored(record, record.replaced))
+    return failed
+
+
+def is_unfinished(record: D) -> bool:
+    """Return whether a resource has a creation, update or deletion that is not finalized yet."""
+    return record.phase in ("creating", "deleting") or record.replaced is not None
+
+
+def _restored(record: D, before: PreviousConfig) -> D:
+    """Return a resource with its previous settings restored as a new version for members to apply."""
+    parts = {
+        number: msgspec.structs.replace(part, config=before.own.get(number, part.config))
+        for number, part in record.parts.items()
+    }
+    return msgspec.structs.replace(
+        record,
+        description=before.description,
+        config=before.config,
+        parts=parts,
+        version=record.version + 1,
+        replaced=None,
+    )
+
+
+def failures(record: D, view: View, member_ids: Collection[int]) -> dict[str, str]:
+    """Return the reasons why the given members failed to apply a resource's latest version, by member name."""
+    return {
+        name_of(view, int(number)): part.reason
+        for number, part in sorted(record.parts.items())
+        if int(number) in member_ids and part.seen == record.version and part.reason
+    }
+
+
+def is_reported(record: D, member_ids: Collection[int]) -> bool:
+    """Return whether all the given members have reported a result for a resource's latest version."""
+    return all(record.member_state(number).seen == record.version for number in member_ids)
+
+
+def update(
+    resource_type: ResourceType[D], tx: Tx, id: str, description: str, config: Mapping[str, str], needs_apply: bool
+) -> None:
+    """Replace a resource's description and cluster-wide configuration.
+
+    Args:
+        needs_apply: Members must apply the change, and `finalize` must be called afterwards.
+
+    Raises:
+        Invalid: The resource is not in the created state.
+        Unavailable: Another update is in progress and may still be rolled back.
+    """
+    record = tx.get(resource_type.table, id)
+    if record is None:
+        raise NotFound
+    if record.phase != "created":
+        raise Invalid(f"Cannot update {resource_type.kind} {record.name} when not in created state")
+    if record.replaced is not None:
+        raise Unavailable(
+            f"The {resource_type.kind} {record.name} is being updated by another request: "
+            "try again when that has finished"
+        )
+    changed = msgspec.structs.replace(record, description=description, config=dict(config))
+    if needs_apply:
+        own = {number: part.config for number, part in record.parts.items()}
+        before = PreviousConfig(description=record.description, config=record.config, own=own)
+        changed = msgspec.structs.replace(changed, version=record.version + 1, replaced=before)
+    if changed != record:
+        tx.put(resource_type.table, id, changed)
+
+
+def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
+    """Mark a resource for removal on every member, and free its name immediately.
+
+    A resource that was only defined is deleted at once.
+    """
+    record = tx.get(resource_type.table, id)
+    if record is None or record.phase == "deleting":
+        return
+    tx.release_name(resource_type.kind, record.name)
+    if record.phase == "defined":
+        tx.delete(resource_type.table, id)
+        return
+    # Include members without recorded state: one may have stopped after creating the resource but before reporting it.
+    parts = {str(number): record.member_state(number) for number in participating_member_ids(tx)}
+    condemned = msgspec.structs.replace(record, phase="deleting", version=record.version + 1, parts=parts)
+    tx.put(resource_type.table, id, condemned)
+
+
+def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: int | None) -> None:
+    """Drop the state of a member that has removed a resource, and of members that left the cluster.
+
+    The record is deleted when no member state remains.
+    """
+    record = tx.get(resource_type.table, id)
+    if record is None or record.phase != "deleting":
+        return
+    left = {str(number) for number in participating_member_ids(tx) if number != member}
+    parts = {number: part for number, part in record.parts.items() if number in left}
+    if not parts:
+        tx.delete(resource_type.table, id)
+    elif parts != record.parts:
+        tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
+
+
+def locations(record: D, view: View) -> list[str]:
+    """Return the sorted names of the members on which a resource is defined."""
+    known = [number for number in active_member_ids(view) if record.phase != "defined" or str(number) in record.parts]
+    return sorted(name_of(view, number) for number in known)
+
+
+def status(record: D) -> str:
+    """Return a resource's API status: `Pending`, `Created`, or `Orphans` if it is errored or being deleted."""
+    if record.phase in ("defined", "creating"):
+        return "Pending"
+    errored = any(part.state == "errored" for part in record.parts.values())
+    return "Unknown" if errored or record.phase == "deleting" else "Created"
+
+
+# Cluster membership changes
+
+
+def required_for_join(resource_type: ResourceType[D], view: View) -> dict[str, D]:
+    """Return the resources that a joining member must have, by name."""
+    return {
+        record.name: record for _id, record in view.all(resource_type.table) if record.phase in ("creating", "created")
+    }
+
+
+def add_member(resource_type: ResourceType[D], tx: Tx, number: int, values: Callable[[str], Mapping[str, str]]) -> None:
+    """Add a joining member's state to every resource. `values` returns its member-specific keys by resource name."""
+    for id, record in list(tx.all(resource_type.table)):
+        if record.phase in ("creating", "created"):
+            config = without_empty(values(record.name))
+            part = MemberState(config=resource_type.keys.member_keys(config))
+            parts = {**record.parts, str(number): part}
+            tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
+
+
+def remove_member(resource_type: ResourceType[D], tx: Tx, number: int) -> None:
+    """Drop a removed member's state from every resource, and delete those that were waiting only for that member."""
+    for id, record in list(tx.all(resource_type.table)):
+        parts = {one: part for one, part in record.parts.items() if one != str(number)}
+        if not parts and record.phase == "deleting":
+            tx.delete(resource_type.table, id)
+        elif parts != record.parts:
+            tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
+
+
+def set_member_config(resource_type: ResourceType[D], tx: Tx, id: str, member: int, config: Mapping[str, str]) -> None:
+    """Set the member-specific configuration of a resource for one member."""
+    record = tx.get(resource_type.table, id)
+    if record is not None and record.member_state(member).config != config:
+        part = msgspec.structs.replace(record.member_state(member), config=dict(config))
+        tx.put(resource_type.table, id, msgspec.structs.replace(record, parts={**record.parts, str(member): part}))

@@ -1,0 +1,409 @@
+"""Base reconciler for cluster-wide resources: networks and storage pools.
+
+It creates, updates and deletes each resource on this member, records the result as per-member state, and lets API
+requests wait for the other members. Subclasses do the work on the host.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
+from typing import ClassVar, Generic, TypeVar
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.cluster_resources import db
+from lxdnode.node.cluster_resources.records import D, MemberState, ResourceType
+from lxdnode.node.errors import AlreadyDone, NodeError, Unavailable
+from lxdnode.node.members.db import is_clustered
+from lxdnode.node.members.join_request import JoinPayload, member_values
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+
+CREATE_TIMEOUT = 10.0
+CHANGE_TIMEOUT = 5.0
+"""Seconds for which a request waits for the reachable members."""
+LOCAL_TIMEOUT = 120.0
+"""Seconds for which a request waits for its own member, whose result it must know."""
+_FINALIZE_INTERVAL = 15.0
+_POLL_INTERVAL = 0.25
+
+T = TypeVar("T")
+
+
+class ResourceReconciler(ABC, Generic[D]):
+    """Reconciles one type of cluster-wide resource, networks or storage pools, on this member.
+
+    `ensure_on_host` and `remove_from_host` must be idempotent, and raise DriverError on failure.
+    """
+
+    entity: ClassVar[str]
+    """The `entity` value for this resource type in a join request's `member_config`."""
+
+    def __init__(self, node: Node, resource_type: ResourceType[D]) -> None:
+        self._node = node
+        self._resource_type = resource_type
+        self._applied_versions: dict[str, int] = {}
+        """Version of each resource that this process has applied on the host, by ID."""
+        self._created_by_join: set[str] = set()
+        """IDs of the resources created locally during a join, for rolling the join back."""
+        self._leaving_raft: RaftNode | None = None
+        """Raft node of the cluster that this member is leaving. Its resources are no longer reconciled."""
+
+    @abstractmethod
+    async def ensure_on_host(self, record: D) -> dict[str, str]:
+        """Create or update a resource on this host, and return its member-specific configuration."""
+
+    @abstractmethod
+    async def remove_from_host(self, record: D) -> None:
+        """Remove a resource from this host, if it exists."""
+
+    def reconcilers(self) -> list[Reconciler]:
+        """Return the reconcilers that the daemon runs for this resource type."""
+        return [Reconciler(self._resource_type.table.name, self._ids, self.reconcile)]
+
+    async def start(self) -> None:
+        """Reconcile every resource once at startup. Failures are logged, and the reconcile loop retries them."""
+        for id in self._ids():
+            try:
+                await self.reconcile(id)
+            except (DriverError, OSError, NodeError) as error:
+                logger.warning(
+                    "failed to reconcile resource at startup", kind=self._resource_type.kind, id=id, error=str(error)
+                )
+
+    def _ids(self) -> Iterable[str]:
+        # Deletions first: a new resource may have taken the name, and with it the location on the host.
+        found = list(self._node.store.view().all(self._resource_type.table))
+        return [id for id, _record in sorted(found, key=lambda item: item[1].phase != "deleting")]
+
+    async def reconcile(self, id: str) -> None:
+        """Make this host match one resource's record and report the result. Raises if it still does not match."""
+        async with self._node.locks.hold(f"{self._resource_type.kind}:{id}", "reconcile"):
+            await self._reconcile(id)
+
+    async def _reconcile(self, id: str) -> None:
+        if self._node.log is self._leaving_raft:
+            return
+        record = self._node.store.view().get(self._resource_type.table, id)
+        if record is None or record.phase == "defined":
+            self._applied_versions.pop(id, None)
+        elif record.phase == "deleting":
+            await self._remove(id, record)
+        elif (
+            self._applied_versions.get(id) != record.version
+            or record.member_state(self._node.member).seen != record.version
+        ):
+            await self._ensure_and_report(id, record)
+
+    async def _ensure_and_report(self, id: str, record: D) -> None:
+        part = record.member_state(self._node.member)
+        try:
+            self._check_name_released(id, record)
+            await self._node.watermark.advance()
+            config = await self.ensure_on_host(record)
+        except Exception as error:
+            # The waiting request must learn of any failure. The reconcile loop logs unexpected ones.
+            self._applied_versions.pop(id, None)
+            failed = msgspec.structs.replace(part, reason=str(error), seen=record.version)
+            if part.state != "created":
+                failed = msgspec.structs.replace(failed, state="errored")
+            await self._report(id, failed)
+            if record.phase == "created" or not isinstance(error, DriverError | OSError):
+                raise
+            return
+        self._applied_versions[id] = record.version
+        if part.state != "created":
+            self._created_by_join.add(id)
+        await self._report(id, MemberState(state="created", config=config, seen=record.version))
+
+    def _check_name_released(self, id: str, record: D) -> None:
+        """Raise DriverError while a deleted resource with the same name still exists on this member."""
+        for other, old in self._node.store.view().all(self._resource_type.table):
+            if other != id and old.name == record.name and str(self._node.member) in old.parts:
+                raise DriverError(f"the deleted {self._resource_type.kind} {record.name} is still being removed")
+
+    async def _remove(self, id: str, record: D) -> None:
+        self._applied_versions.pop(id, None)
+        me = self._node.member
+        if str(me) not in record.parts or not await self._is_removal_confirmed(id):
+            return
+        try:
+            await self._node.watermark.advance()
+            await self.remove_from_host(record)
+        except Exception as error:
+            part = msgspec.structs.replace(record.member_state(me), reason=str(error), seen=record.version)
+            await self._report(id, part)
+            raise
+        request = f"remove member state of {self._resource_type.kind} {record.name}"
+        await self._write(request, lambda tx: db.drop_member_state(self._resource_type, tx, id, me))
+
+    async def _is_removal_confirmed(self, id: str) -> bool:
+        """Return, after a read barrier, whether this member must still remove a resource.
+
+        A stale database may show a deletion that has already completed, after which a newer resource took its place.
+        """
+        if await self._node.store.barrier() is not None:
+            raise Unavailable(
+                f"cannot confirm with the cluster that the {self._resource_type.kind} must still be removed"
+            )
+        record = self._node.store.view().get(self._resource_type.table, id)
+        return record is not None and str(self._node.member) in record.parts
+
+    async def _report(self, id: str, part: MemberState) -> None:
+        await self._write(
+            f"report member state of {self._resource_type.kind} {self._name(id)}",
+            lambda tx: db.report(self._resource_type, tx, id, self._node.member, part),
+        )
+
+    async def _write(self, request: str, rule: Callable[[Tx], T]) -> T:
+        return await self._node.store.transact(rule, requestor=f"member:{self._node.member}", request=request)
+
+    def _name(self, id: str) -> str:
+        record = self._node.store.view().get(self._resource_type.table, id)
+        return record.name if record else id
+
+    # Waiting on behalf of API requests
+
+    async def await_created(self, id: str) -> None:
+        """Wait until every reachable member has created a resource.
+
+        Raises:
+            NodeError: A member failed, and the creation is rolled back. The message names the member and the cause.
+        """
+        self._raise_failures(
+            await self._await_and_finalize(id, f"create {self._resource_type.kind} {self._name(id)}", CREATE_TIMEOUT)
+        )
+
+    async def await_applied(self, id: str) -> None:
+        """Wait until every reachable member has applied an update, and roll it back everywhere if one fails."""
+        failed = await self._await_and_finalize(
+            id, f"change {self._resource_type.kind} {self._name(id)}", CHANGE_TIMEOUT
+        )
+        if failed:
+            with suppress(NodeError):  # The client gets the original error. The members keep retrying.
+                await self.await_changed(id)
+        self._raise_failures(failed)
+
+    async def _await_and_finalize(self, id: str, request: str, limit: float) -> dict[str, str]:
+        """Wait for the members, finalize the change, and return the failure reasons by member name.
+
+        Raises:
+            NodeError: The resource has changed in the meantime. The leader finalizes for a partitioned member, and the
+                failure reasons are not kept.
+        """
+        begun, name = self._node.store.view().get(self._resource_type.table, id), self._name(id)
+        await self._wait_until(id, lambda record: db.is_reported(record, self._reachable()), limit, wait_for_local=True)
+        reachable = self._reachable()
+
+        def rule(tx: Tx) -> dict[str, str]:
+            record = tx.get(self._resource_type.table, id)
+            if begun is None or record is None or record.phase == "deleting" or record.version != begun.version:
+                raise self._superseded_error(name)
+            return db.finalize(self._resource_type, tx, id, reachable)
+
+        try:
+            return await self._write(request, rule)
+        except Unavailable as error:
+            # The original message covers only this last step: it would say that nothing changed, or offer an ID for
+            # repeating everything.
+            raise Unavailable(
+                f"{request}: the operation has started, but this member cannot finish it now. The cluster "
+                "will complete it or roll it back. Check its state before retrying"
+            ) from error
+
+    @asynccontextmanager
+    async def idempotent(self, name: str, change: Callable[[Tx], object] | None = None) -> AsyncIterator[None]:
+        """Wrap a creation or update that a client may repeat with the same request ID.
+
+        A committed transaction means only that the operation has started. AlreadyDone is therefore propagated only once
+        the result is applied, and becomes NodeError otherwise.
+
+        Args:
+            change: Transaction function of the update, or None for a creation.
+        """
+        try:
+            yield
+        except AlreadyDone:
+            id = self._node.store.view().find(self._resource_type.kind, name) or ""
+            record = self._node.store.view().get(self._resource_type.table, id)
+            if record is None or record.phase == "defined":
+                raise self._superseded_error(name) from None
+            if record.phase == "creating":
+                await self.await_created(id)
+            elif change is not None and record.replaced is not None:
+                await self.await_applied(id)
+            if change is not None:
+                change(tx := Tx(self._node.log.state))
+                if not tx.is_empty:
+                    raise self._superseded_error(name) from None
+            raise
+
+    def _superseded_error(self, name: str) -> NodeError:
+        return NodeError(
+            f"{self._resource_type.kind} {name} was rolled back, changed or deleted in the meantime. "
+            "Check its current state"
+        )
+
+    async def await_changed(self, id: str) -> None:
+        """Wait until every reachable member has applied a resource's latest version. Raise NodeError if one failed."""
+        record = await self._wait_until(
+            id, lambda record: db.is_reported(record, self._reachable()), CHANGE_TIMEOUT, wait_for_local=True
+        )
+        if record is not None:
+            self._raise_failures(db.failures(record, self._node.store.view(), self._reachable()))
+
+    async def await_removed(self, id: str) -> None:
+        """Wait until every reachable member has removed a resource.
+
+        Raises:
+            NodeError: A member failed to remove it. That member keeps retrying.
+        """
+
+        def left(record: D) -> set[int]:
+            return {int(number) for number in record.parts} & set(self._reachable())
+
+        record = await self._wait_until(id, lambda record: db.is_reported(record, left(record)), CREATE_TIMEOUT)
+        if record is not None:
+            self._raise_failures(db.failures(record, self._node.store.view(), left(record)))
+
+    def _reachable(self) -> Collection[int]:
+        return self._node.members.reachable() | {self._node.member}
+
+    def _raise_failures(self, failed: dict[str, str]) -> None:
+        if not failed:
+            return
+        if not is_clustered(self._node.store.view()):
+            raise NodeError(next(iter(failed.values())))
+        raise NodeError("; ".join(f"member {name}: {reason}" for name, reason in failed.items()))
+
+    async def _wait_until(
+        self, id: str, is_done: Callable[[D], bool], limit: float, wait_for_local: bool = False
+    ) -> D | None:
+        """Wait up to `limit` seconds until a record satisfies `is_done`. Return the record, or None if it was deleted.
+
+        Args:
+            wait_for_local: Wait up to `LOCAL_TIMEOUT` for this member's own result.
+
+        Raises:
+            Unavailable: This member's own result did not arrive in time.
+        """
+        async with self._node.log.watch(self._resource_type.table.name) as changes:
+            begun = trio.current_time()
+            while (record := self._node.store.view().get(self._resource_type.table, id)) is not None:
+                waited = trio.current_time() - begun
+                waits = wait_for_local and not db.is_reported(record, [self._node.member])
+                if is_done(record) or (waited >= limit and not waits):
+                    return record
+                if waited >= LOCAL_TIMEOUT:
+                    raise Unavailable(
+                        f"{self._resource_type.kind} {record.name}: "
+                        f"still in progress after {LOCAL_TIMEOUT:g} s, continuing in "
+                        "the background"
+                    )
+                # A member that goes offline writes nothing, so reachability has to be polled.
+                with trio.move_on_after(_POLL_INTERVAL):
+                    await anext(changes)
+        return None
+
+    async def finalize_abandoned(self, raft: RaftNode) -> None:
+        """On the leader, finalize changes whose requesting member has gone offline. Runs until cancelled.
+
+        A change that is found twice with nothing left to wait for has no live request. A timer is used because nothing
+        signals that a member will not return.
+        """
+        since: dict[tuple[str, int], float] = {}
+        before: set[tuple[str, int]] = set()
+        while True:
+            await raft.wait_until_leader()
+            await trio.sleep(_FINALIZE_INTERVAL)
+            found, now = self._node.store.view().all(self._resource_type.table), trio.current_time()
+            unfinished = {(id, record.version): record for id, record in found if db.is_unfinished(record)}
+            since = {key: since.get(key, now) for key in unfinished}
+            due = {key for key, record in unfinished.items() if not self._may_be_awaited(record, now - since[key])}
+            for id, _version in sorted(due & before):
+                await self._finalize(id)
+            before = due
+
+    def _may_be_awaited(self, record: D, seconds: float) -> bool:
+        """Return whether a request may still be waiting for a slow member.
+
+        Finalizing too early would report that member's failure as a success.
+        """
+        return record.phase != "deleting" and seconds < LOCAL_TIMEOUT and not db.is_reported(record, self._reachable())
+
+    async def _finalize(self, id: str) -> None:
+        reachable = self._reachable()
+
+        def rule(tx: Tx) -> None:
+            db.finalize(self._resource_type, tx, id, reachable)
+            db.drop_member_state(self._resource_type, tx, id, None)
+
+        try:
+            await self._write(f"finish {self._resource_type.kind} {self._name(id)}", rule)
+        except NodeError as error:
+            # Leadership or quorum was lost. The next leader continues.
+            logger.info("failed to finalize resource change", kind=self._resource_type.kind, id=id, error=str(error))
+
+    # Cluster membership changes
+
+    def definitions(self, view: View | None = None) -> dict[str, tuple[str, dict[str, str]]]:
+        """Return (driver, cluster-wide configuration) by name for the resources that a joining member must have."""
+        found = db.required_for_join(self._resource_type, view or self._node.store.view())
+        return {name: (getattr(record, "driver", ""), dict(record.config)) for name, record in found.items()}
+
+    def member_keys(self, view: View) -> Iterator[tuple[str, str]]:
+        """Yield (resource name, key) for each member-specific key that this member has and a joining member may set."""
+        for name, record in sorted(db.required_for_join(self._resource_type, view).items()):
+            for key in sorted(record.member_state(self._node.member).config):
+                if not key.startswith("volatile."):
+                    yield name, key
+
+    def add_member(self, tx: Tx, number: int, joiner: JoinPayload) -> None:
+        """Add per-member state for a joining member to every resource."""
+        db.add_member(self._resource_type, tx, number, lambda name: member_values(joiner, self.entity, name))
+
+    def check_removable(self, view: View, number: int) -> None:
+        """Allow any member's removal: the other members have the same resources."""
+
+    def remove_member(self, tx: Tx, number: int) -> None:
+        """Delete a removed member's state from every resource."""
+        db.remove_member(self._resource_type, tx, number)
+
+    async def create_all_on_host(self) -> None:
+        """Create every resource on this host as part of joining a cluster.
+
+        Raises:
+            NodeError: A resource cannot be created.
+        """
+        self._applied_versions.clear()
+        self._created_by_join.clear()
+        for id in self._ids():
+            await self.reconcile(id)
+            record = self._node.store.view().get(self._resource_type.table, id)
+            part = record.member_state(self._node.member) if record else None
+            if record is not None and part is not None and part.reason:
+                raise NodeError(
+                    f"{self._resource_type.kind} {record.name} cannot be created on this server: {part.reason}"
+                )
+
+    async def remove_all_from_host(self, only_created_by_join: bool = False, kept: Collection[str] = ()) -> None:
+        """Remove resources from this host when it leaves the cluster or a join is rolled back.
+
+        Args:
+            only_created_by_join: Remove only the resources that were created during the join.
+            kept: Names of resources to keep.
+        """
+        self._leaving_raft = None if only_created_by_join else self._node.log
+        for id, record in self._node.store.view().all(self._resource_type.table):
+            if (not only_created_by_join or id in self._created_by_join) and record.name not in kept:
+                async with self._node.locks.hold(f"{self._resource_type.kind}:{id}", "remove"):
+                    await self.remove_from_host(record)
+        self._applied_versions.clear()
+        self._created_by_join.clear()

@@ -1,0 +1,1 @@
+"""HTTP and websocket connections to cluster members and remote servers."""

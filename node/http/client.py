@@ -1,0 +1,327 @@
+"""HTTP(S) client for servers outside the cluster, with certificate pinning, proxies and redirects."""
+
+import re
+import ssl
+from base64 import b64encode
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
+
+import trio
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http.connection import Exchange, HttpResponse, read_response
+from lxdnode.node.http.keepalive import enable_tcp_keepalive
+from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.stream_wrapper import StreamWrapper
+from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
+from lxdnode.node.tls.stream import RecordLimitedStream
+
+_CONNECT_TIMEOUT = 10.0
+_READ_TIMEOUT = 60.0
+"""Seconds without data from a server after which a request fails."""
+_HANDSHAKE_BYTES = 24 * 2**10
+"""Maximum bytes that a server may send in a TLS handshake; 3 to 8 KiB is normal.
+
+OpenSSL's memory use can be quadratic in the certificate size (120 MB at this limit, 500 MB at twice that), and freeing
+it blocks the event loop.
+"""
+_REDIRECTS = 10
+_URL_SAFE = "%/:?#[]@!$&'()*+,;=~"
+"""Characters that are not percent-encoded in a path or query."""
+_HOST = re.compile("[!-~]+")
+"""Allowed characters of a URL's user, host and port. Others would make a proxy request invalid HTTP."""
+_REDIRECT_STATUSES = (301, 302, 303, 307, 308)
+
+
+@dataclass(frozen=True)
+class ConnectionOptions:
+    """Options for connecting to a remote server.
+
+    `certificate` is the PEM certificate that the server must present, or "" to verify it against the system CAs.
+    """
+
+    certificate: str = ""
+    proxies: Proxies = field(default_factory=Proxies)
+
+
+_DEFAULT_OPTIONS = ConnectionOptions()
+
+
+def pin(certificate: str) -> str:
+    """Return the fingerprint to pin for a PEM certificate, or "" if the certificate is empty.
+
+    Raises:
+        NodeError: The certificate is invalid.
+    """
+    if not certificate:
+        return ""
+    try:
+        return fingerprint_of_pem(certificate)
+    except ValueError:
+        raise NodeError("Invalid certificate") from None
+
+
+async def connect_tls(host: str, port: int, pin: str) -> trio.SSLStream[RecordLimitedStream]:
+    """Open a TLS connection, verifying the server by the fingerprint `pin` or, if that is empty, by the system CAs.
+
+    Raises:
+        OSError: The server is unreachable.
+        trio.BrokenResourceError: The handshake or certificate verification failed.
+    """
+    return await _start_tls(await _connect_tcp(host, port), host, pin)
+
+
+async def _connect_tcp(host: str, port: int) -> trio.SocketStream:
+    stream = await trio.open_tcp_stream(host, port)
+    enable_tcp_keepalive(stream.socket)
+    return stream
+
+
+async def _start_tls(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[RecordLimitedStream]:
+    """Start TLS on a connection, and close the connection if that fails."""
+    try:
+        context = await _context(pin)
+        context.options |= ssl.OP_NO_RENEGOTIATION  # A renegotiation would run in the event loop.
+        stream = trio.SSLStream(RecordLimitedStream(raw), context, server_hostname=host, https_compatible=True)
+        await _handshake(stream)
+        presented = fingerprint_of(stream.getpeercert(binary_form=True) or b"")
+        if pin and presented != pin:
+            raise trio.BrokenResourceError(f"the server presented certificate {presented}, expected {pin}")
+    except BaseException:
+        await trio.aclose_forcefully(raw)
+        raise
+    return stream
+
+
+async def _handshake(stream: trio.SSLStream[RecordLimitedStream]) -> None:
+    """Perform a client TLS handshake in worker threads.
+
+    trio's own handshake runs in the event loop. Parsing a malicious server's keys can take seconds, and Python's `ssl`
+    cannot reject them beforehand.
+
+    Raises:
+        trio.BrokenResourceError: The handshake failed or exceeded the size limit.
+    """
+    size = 0
+    while not await trio.to_thread.run_sync(_handshake_step, stream._ssl_object, abandon_on_cancel=True):
+        await stream.transport_stream.send_all(stream._outgoing.read())
+        if records := await stream.transport_stream.receive_some():
+            size += stream._incoming.write(records)
+        else:
+            stream._incoming.write_eof()
+        if size > _HANDSHAKE_BYTES:
+            raise trio.BrokenResourceError(f"the server's TLS handshake has more than {_HANDSHAKE_BYTES} bytes")
+    await stream.do_handshake()  # Only sends the remaining output.
+
+
+def _handshake_step(tls: ssl.SSLObject) -> bool:
+    """Run one TLS handshake step, and return whether the handshake is complete.
+
+    Raises:
+        trio.BrokenResourceError: The handshake failed.
+    """
+    try:
+        tls.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    except ssl.SSLError as error:
+        raise trio.BrokenResourceError from error
+    return True
+
+
+def failure_reason(error: Exception) -> str:
+    """Return a readable reason for a connection failure, using the underlying cause if the error has no message."""
+    return str(error) or str(error.__cause__ or "") or "timed out"
+
+
+async def _context(pin: str) -> ssl.SSLContext:
+    """Return a TLS client context that verifies against the system CAs, or not at all if there is a pin.
+
+    The caller checks a pin after the handshake. The system CAs are loaded in a thread, because there are hundreds of
+    them.
+    """
+    if not pin:
+        context = await trio.to_thread.run_sync(ssl.create_default_context)
+        # Python 3.13 turned this on. It rejects private CAs without a key usage extension, which LXD and curl accept.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+@asynccontextmanager
+async def exchange(
+    url: str,
+    options: ConnectionOptions = _DEFAULT_OPTIONS,
+    *,
+    method: str = "GET",
+    headers: Mapping[str, str] | None = None,
+    body: bytes = b"",
+) -> AsyncIterator[Exchange]:
+    """Send an HTTP(S) request, following redirects, and yield the response for streaming.
+
+    The `authorization` header is dropped on a redirect to another host.
+
+    Raises:
+        NodeError: The server is unreachable, fails verification, sends nothing for a minute, or redirects from https to
+            http.
+    """
+    original_url, sent = url, dict(headers or {})
+    for _ in range(_REDIRECTS):
+        async with _exchange(url, options, method, sent, body) as response:
+            if response.status not in _REDIRECT_STATUSES or "location" not in response.headers:
+                yield response
+                return
+            moved = _redirect_target(url, response.headers["location"])
+        if url.startswith("https:") and not moved.startswith("https:"):
+            raise NodeError(f"{url} redirects to {moved}, which is not encrypted")
+        if _split(url).hostname != _split(moved).hostname:
+            sent.pop("authorization", None)
+        url = moved
+    raise NodeError(f"{original_url} redirects more than {_REDIRECTS} times")
+
+
+async def fetch(
+    url: str,
+    options: ConnectionOptions = _DEFAULT_OPTIONS,
+    *,
+    limit: int,
+    method: str = "GET",
+    headers: Mapping[str, str] | None = None,
+    body: bytes = b"",
+) -> HttpResponse:
+    """Send an HTTP(S) request, following redirects, and return the complete response.
+
+    Raises:
+        NodeError: The request failed, or the response exceeds `limit` bytes.
+    """
+    async with exchange(url, options, method=method, headers=headers, body=body) as response:
+        return await read_response(url, response, limit)
+
+
+async def post(
+    url: str, options: ConnectionOptions, headers: Mapping[str, str], chunks: AsyncIterator[bytes], *, limit: int
+) -> HttpResponse:
+    """POST a streamed body and return the complete response, of at most `limit` bytes.
+
+    `headers` must include `content-length`. Redirects are not followed, because the body cannot be replayed.
+    """
+    async with _exchange(url, options, "POST", headers, chunks=chunks) as response:
+        return await read_response(url, response, limit)
+
+
+@asynccontextmanager
+async def _exchange(
+    url: str,
+    options: ConnectionOptions,
+    method: str,
+    headers: Mapping[str, str],
+    body: bytes = b"",
+    chunks: AsyncIterator[bytes] | None = None,
+) -> AsyncIterator[Exchange]:
+    parts = _split(url)
+    proxy = options.proxies.find(parts)
+    stream = await _connect(url, parts, proxy, pin(options.certificate))
+    try:
+        response = Exchange(_ReadTimeoutStream(stream))
+        path = quote(parts.path or "/", safe=_URL_SAFE) + (
+            f"?{quote(parts.query, safe=_URL_SAFE)}" if parts.query else ""
+        )
+        host = parts.netloc.rpartition("@")[2]
+        more = {}
+        if proxy and parts.scheme == "http":
+            path, more = f"http://{host}{path}", _credentials(proxy)
+        await response.send(method, path, {"host": host, **headers, **more}, body, chunks)
+        yield response
+    except trio.BrokenResourceError as error:
+        raise NodeError(f"{url}: {error}") from error
+    finally:
+        await trio.aclose_forcefully(stream)
+
+
+def _split(url: str) -> SplitResult:
+    try:
+        parts = urlsplit(url)
+    except ValueError as error:
+        raise NodeError(f'Get "{url}": {error}') from None
+    if parts.scheme not in ("http", "https"):
+        raise NodeError(f'Get "{url}": unsupported protocol scheme "{parts.scheme}": give a URL with https or http')
+    if not parts.hostname or not _HOST.fullmatch(parts.netloc):
+        raise NodeError(f'Get "{url}": the URL has no valid host')
+    return parts
+
+
+def _redirect_target(url: str, location: str) -> str:
+    try:
+        return urljoin(url, location)
+    except ValueError as error:
+        raise NodeError(f"{url} redirects to '{location}': {error}") from None
+
+
+async def _connect(url: str, parts: SplitResult, proxy: str, pin: str) -> trio.abc.Stream:
+    """Connect to a server directly or through a proxy: a plain proxy connection for http, a tunnel for https."""
+    assert parts.hostname is not None, url
+    endpoint = urlsplit(proxy).netloc.rpartition("@")[2] if proxy else parts.netloc
+    try:
+        with trio.fail_after(_CONNECT_TIMEOUT):
+            if proxy and parts.scheme == "http":
+                return await _connect_proxy(proxy)
+            port = parts.port or {"http": 80, "https": 443}[parts.scheme]
+            if proxy:
+                return await _start_tls(await _tunnel(proxy, parts.hostname, port), parts.hostname, pin)
+            if parts.scheme == "https":
+                return await connect_tls(parts.hostname, port, pin)
+            return await _connect_tcp(parts.hostname, port)
+    except (OSError, ValueError, trio.TooSlowError, trio.BrokenResourceError) as error:
+        raise NodeError(f'Get "{url}": Unable to connect to: {endpoint}: {failure_reason(error)}') from error
+
+
+async def _connect_proxy(proxy: str) -> trio.abc.Stream:
+    parts = _split(proxy)
+    assert parts.hostname is not None, proxy
+    if parts.scheme == "https":
+        return await connect_tls(parts.hostname, parts.port or 443, "")
+    return await _connect_tcp(parts.hostname, parts.port or 80)
+
+
+async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
+    """Open a CONNECT tunnel to a server through a proxy.
+
+    Raises:
+        NodeError: The proxy rejected the request.
+    """
+    stream = await _connect_proxy(proxy)
+    try:
+        target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        response = Exchange(stream)
+        await response.send("CONNECT", target, {"host": target, **_credentials(proxy)}, b"")
+        if response.status != 200:
+            raise NodeError(f"The proxy {urlsplit(proxy).hostname} refuses to connect to {target}: {response.status}")
+    except BaseException:
+        await trio.aclose_forcefully(stream)
+        raise
+    return stream
+
+
+def _credentials(proxy: str) -> dict[str, str]:
+    """Return the Proxy-Authorization header for the credentials in a proxy URL, if it has any."""
+    parts = urlsplit(proxy)
+    if parts.username is None:
+        return {}
+    user = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+    return {"proxy-authorization": f"Basic {b64encode(user.encode()).decode()}"}
+
+
+class _ReadTimeoutStream(StreamWrapper):
+    """Stream wrapper that raises trio.BrokenResourceError if a read times out."""
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        try:
+            with trio.fail_after(_READ_TIMEOUT):
+                return await self._stream.receive_some(max_bytes)
+        except trio.TooSlowError:
+            raise trio.BrokenResourceError(f"no data received for {_READ_TIMEOUT:g} s") from None

@@ -1,0 +1,161 @@
+"""Minimal HTTP/1.1 client that sends one request over a trio stream, used between cluster members.
+
+It does not handle redirects, proxies or connection pooling.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import h11
+import msgspec
+import trio
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http import h11_limits
+
+T = TypeVar("T")
+_READ_SIZE = 256 * 1024
+MAX_RESPONSE_BYTES = 64 << 20
+"""Maximum size in bytes of a buffered response from a member. Enough for the state of many thousands of containers."""
+
+
+@dataclass(frozen=True)
+class HttpResponse:
+    """A complete HTTP response. Header names are lowercase."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    def decode(self, kind: type[T]) -> T:
+        """Decode the JSON response body as type `kind`.
+
+        Raises:
+            NodeError: The body is not valid JSON of that type.
+        """
+        try:
+            return msgspec.json.decode(self.body or b"null", type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise NodeError(f"unexpected response with status {self.status}: {self.body[:200]!r} ({error})") from None
+
+    def metadata(self) -> Any:
+        """Return the `metadata` field of an LXD API response.
+
+        Raises:
+            NodeError: The response is an error. The server's message is used.
+        """
+        envelope = self.decode(dict[str, Any])
+        if self.status >= 400:
+            raise NodeError(str(envelope.get("error", f"HTTP status {self.status}")))
+        return envelope.get("metadata")
+
+
+class Exchange:
+    """One HTTP request on a stream, whose response body is read in chunks."""
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self._stream = stream
+        self._connection = h11_limits.Connection(h11.CLIENT)
+        self.status = 0
+        self.headers: dict[str, str] = {}
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        more: AsyncIterator[bytes] | None = None,
+    ) -> None:
+        """Send the request, and read the response's status line and headers into `status` and `headers`.
+
+        Args:
+            more: Further body data to stream after `body`. `headers` must then give the total `content-length`.
+        """
+        fields = {"host": "lxd-node", "content-length": str(len(body)), **headers}
+        head = self._connection.send(h11.Request(method=method, target=path, headers=list(fields.items())))
+        data = self._connection.send(h11.Data(data=body)) if body else b""
+        try:
+            if more is not None:
+                await self._stream.send_all((head or b"") + (data or b""))
+                head = data = b""
+                async for chunk in more:
+                    await self._stream.send_all(self._connection.send(h11.Data(data=chunk)) or b"")
+            end = self._connection.send(h11.EndOfMessage())
+            await self._stream.send_all((head or b"") + (data or b"") + (end or b""))
+        except trio.BrokenResourceError as error:
+            raise NodeError(f"the connection to the server broke: {error}") from error
+        while not isinstance(event := await self._next(), h11.Response):
+            pass
+        self.status = event.status_code
+        self.headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
+
+    def chunks(self) -> AsyncIterator[bytes]:
+        """Iterate over the response body as it arrives.
+
+        Raises:
+            NodeError: The connection broke before the end of the body.
+        """
+        return _Chunks(self._next)
+
+    async def _next(self) -> Any:
+        while True:
+            await trio.lowlevel.checkpoint()  # One read may contain thousands of events.
+            try:
+                event = self._connection.next_event()
+                if event is h11.NEED_DATA:
+                    self._connection.receive_data(bytes(await self._stream.receive_some(_READ_SIZE)))
+                    continue
+            except (h11.RemoteProtocolError, trio.BrokenResourceError) as error:
+                raise NodeError(f"the connection to the server broke: {error}") from error
+            if isinstance(event, h11.ConnectionClosed):
+                raise NodeError("the server closed the connection before its response was complete")
+            return event
+
+
+class _Chunks(AsyncIterator[bytes]):
+    """Iterator over a response body. Unlike an async generator, it need not be closed when abandoned."""
+
+    def __init__(self, next_event: Callable[[], Awaitable[Any]]) -> None:
+        self._next_event = next_event
+
+    async def __anext__(self) -> bytes:
+        while not isinstance(event := await self._next_event(), h11.EndOfMessage):
+            if isinstance(event, h11.Data):
+                return bytes(event.data)
+        raise StopAsyncIteration
+
+
+async def request(
+    stream: trio.abc.Stream,
+    method: str,
+    path: str,
+    body: object = None,
+    headers: Mapping[str, str] | None = None,
+    *,
+    limit: int = MAX_RESPONSE_BYTES,
+) -> HttpResponse:
+    """Send one HTTP request with an optional JSON body, and read the complete response.
+
+    Raises:
+        NodeError: The connection broke, or the response exceeds `limit` bytes.
+    """
+    exchange = Exchange(stream)
+    data = b"" if body is None else msgspec.json.encode(body)
+    await exchange.send(method, path, {"content-type": "application/json", **(headers or {})}, data)
+    return await read_response("the server", exchange, limit)
+
+
+async def read_response(who: str, exchange: Exchange, limit: float) -> HttpResponse:
+    """Read the rest of a response into memory.
+
+    Raises:
+        NodeError: The body exceeds `limit` bytes. The message names the server as `who`.
+    """
+    body = bytearray()
+    async for chunk in exchange.chunks():
+        body += chunk
+        if len(body) > limit:
+            raise NodeError(f"the response from {who} is larger than {limit} bytes")
+    return HttpResponse(exchange.status, exchange.headers, bytes(body))

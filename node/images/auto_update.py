@@ -1,0 +1,160 @@
+"""Auto-update downloaded images and expire unused cached ones. Both tasks run on the cluster leader."""
+
+import time
+from collections.abc import Iterator
+from functools import partial
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.images import db
+from lxdnode.node.images.downloads import DownloadOptions, Downloads, ProgressCallback
+from lxdnode.node.images.images import Images
+from lxdnode.node.images.records import USES, ImageUse
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+
+_POLL_INTERVAL = 1.0
+"""Seconds between checks whether an update or expiry run is due."""
+_HOUR = 3600.0
+_DAY = 24 * _HOUR
+_UPDATES, _EXPIRY = "images.auto_update_interval", "images.remote_cache_expiry"
+
+
+def expired(view: View, days: int, now: float) -> Iterator[str]:
+    """Yield the fingerprints of the cached images that have not been used for `days` days.
+
+    With `days` 0, no image expires. `now` is a Unix timestamp.
+    """
+    return (fingerprint for fingerprint, _image in db.all_images(view) if _is_expired(view, fingerprint, days, now))
+
+
+def _is_expired(view: View, fingerprint: str, days: int, now: float) -> bool:
+    image = db.find(view, fingerprint)[1]
+    used = (view.get(USES, fingerprint) or ImageUse()).last_used_at or image.uploaded_at
+    return image.cached and days > 0 and used + days * _DAY <= now
+
+
+def _mark_deleting_if_expired(tx: Tx, fingerprint: str, days: int) -> bool:
+    """Mark an image for deletion if it is still expired, and return whether it was.
+
+    It may have been used or made permanent since the scan.
+
+    Raises:
+        NotFound: The image no longer exists.
+    """
+    if is_due := _is_expired(tx, fingerprint, days, time.time()):
+        db.mark_deleting(tx, fingerprint)
+    return is_due
+
+
+class ImageUpdater:
+    """Runs image auto-update and cache expiry while this member is the leader."""
+
+    def __init__(self, node: Node, images: Images, downloads: Downloads) -> None:
+        self._node = node
+        self._images = images
+        self._downloads = downloads
+        self._busy_servers: set[str] = set()
+        """The servers that are currently being checked for newer images."""
+
+    async def refresh(self, fingerprint: str, requestor: str, report: ProgressCallback) -> bool:
+        """Replace an image with the newest one from its update source, and return whether there was a newer one.
+
+        Raises:
+            NotFound: The image has no update source.
+            NodeError: The refresh failed.
+        """
+        fingerprint, image = db.find(self._node.store.view(), fingerprint)
+        if image.update_source is None:
+            raise NotFound(f"Image source not found: '{fingerprint[:12]}' has no update source")
+        options = DownloadOptions(
+            auto_update=image.auto_update,
+            cached=image.cached,
+            check=lambda: db.check_auto_update_unchanged(self._node.store.view(), fingerprint, image.auto_update),
+        )
+        new = await self._downloads.get(image.update_source, requestor, report, options)
+        if new == fingerprint:
+            return False
+        await self._images.supersede(fingerprint, new, image.auto_update, requestor)
+        return True
+
+    async def run(self, raft: RaftNode) -> None:
+        """Update and expire images while this member is the leader, until cancelled.
+
+        Updates run immediately and then every `images.auto_update_interval` hours. Expiry runs once a day and whenever
+        `images.remote_cache_expiry` changes.
+        """
+        settings = self._node.settings
+        updated, last_expiry, days = -float("inf"), trio.current_time(), settings.number(_EXPIRY)
+        async with trio.open_nursery() as nursery:
+            while True:
+                await raft.wait_until_leader()
+                await trio.sleep(_POLL_INTERVAL)
+                interval, now = settings.number(_UPDATES) * _HOUR, trio.current_time()
+                if interval > 0 and now >= updated + interval:
+                    updated = now
+                    self._update_all(nursery)
+                if now >= last_expiry + _DAY or settings.number(_EXPIRY) != days:
+                    last_expiry, days = now, settings.number(_EXPIRY)
+                    await self._expire(days)
+
+    def _update_all(self, nursery: trio.Nursery) -> None:
+        """Start updating all auto-update images, with one task per server so that a slow server delays only its own."""
+        images: dict[str, list[str]] = {}
+        for fingerprint, image in db.all_images(self._node.store.view()):
+            if image.auto_update and image.update_source is not None:
+                images.setdefault(image.update_source.server, []).append(fingerprint)
+        for server in images.keys() - self._busy_servers:
+            nursery.start_soon(self._update_from, server, images[server])
+
+    async def _update_from(self, server: str, fingerprints: list[str]) -> None:
+        self._busy_servers.add(server)
+        try:
+            for fingerprint in fingerprints:
+                await self._update(fingerprint, server)
+        finally:
+            self._busy_servers.discard(server)
+
+    async def _update(self, fingerprint: str, server: str) -> None:
+        try:
+            # It may have changed while other images were updated.
+            db.check_auto_update_unchanged(self._node.store.view(), fingerprint, auto_update=True)
+            if await self.refresh(fingerprint, self._requestor, lambda _text: None):
+                logger.info("image updated", old=fingerprint, server=server)
+        except Exception as error:
+            # No remote or disk error may prevent the other images from being updated.
+            logger.warning(
+                "failed to update image", fingerprint=fingerprint, error=repr(error), exc_info=_is_unexpected(error)
+            )
+
+    async def _expire(self, days: int) -> None:
+        for fingerprint in list(expired(self._node.store.view(), days, time.time())):
+            try:
+                rule = partial(_mark_deleting_if_expired, fingerprint=fingerprint, days=days)
+                request = f"delete image {fingerprint[:12]}"
+                if await self._node.store.transact(rule, requestor=self._requestor, request=request):
+                    await self._images.reconcile(fingerprint)
+                    logger.info("image expired", fingerprint=fingerprint)
+            except Exception as error:
+                # Continue with the other images. The reconciler or the next run removes what is left.
+                logger.warning(
+                    "failed to delete expired image",
+                    fingerprint=fingerprint,
+                    error=repr(error),
+                    exc_info=_is_unexpected(error),
+                )
+
+    @property
+    def _requestor(self) -> str:
+        return f"member:{self._node.member}"
+
+
+def _is_unexpected(error: Exception) -> bool:
+    """Return whether an error is unexpected, so that its traceback should be logged."""
+    return not isinstance(error, NodeError | DriverError | OSError)

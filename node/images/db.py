@@ -1,0 +1,328 @@
+"""Queries and transaction functions for image and alias records. This module does not touch image files."""
+
+import re
+import time
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypedDict, Unpack
+
+import msgspec
+
+from lxdnode.drivers.images import compressors
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
+from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, ImageUse
+from lxdnode.node.store.tables import Marker, Tx, View
+
+_LAST_USED_RESOLUTION = 60.0
+"""Resolution of an image's last-used time in seconds, so that creating many containers does not write it each time."""
+_FINGERPRINT = re.compile(r"[0-9a-f]{1,64}")
+_MAX_RECORD_SIZE = 256 << 10
+"""Maximum size of a new image record in bytes. This is half the transaction limit, since deletion rewrites it and more.
+"""
+
+
+def check_compressor(name: str) -> None:
+    """Raise Invalid if a compression algorithm is not supported. "" selects the server's default."""
+    try:
+        if name:
+            compressors.check(name)
+    except ValueError:
+        raise Invalid(f'Invalid compression algorithm "{name}"') from None
+
+
+def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Image]:
+    """Return (fingerprint, record) of the image with the given fingerprint prefix.
+
+    Raises:
+        NotFound: No image matches.
+        NodeError: More than one image matches.
+    """
+    exact = view.get(IMAGES, prefix) if len(prefix) == 64 else None
+    if exact is not None:
+        found = [(prefix, exact)]
+    elif _FINGERPRINT.fullmatch(prefix):
+        found = [(one, image) for one, image in view.all(IMAGES) if one.startswith(prefix)]
+    else:
+        found = []
+    found = [(one, image) for one, image in found if image.phase == "created" and (image.public or not public_only)]
+    if not found:
+        raise NotFound(f"Image '{prefix}' not found")
+    if len(found) > 1:
+        raise NodeError("Partial fingerprint matches more than one image")
+    return found[0]
+
+
+def all_images(view: View, *, public_only: bool = False) -> list[tuple[str, Image]]:
+    """Return (fingerprint, record) for every image that is not being deleted, sorted by fingerprint."""
+    found = view.all(IMAGES)
+    return [(one, image) for one, image in found if image.phase == "created" and (image.public or not public_only)]
+
+
+def aliases(view: View, fingerprint: str) -> list[Alias]:
+    """Return an image's aliases, sorted by name."""
+    ids = (user.partition(":")[2] for user in view.users(IMAGES.reference(fingerprint)))
+    found = [alias for id in ids if (alias := view.get(ALIASES, id)) is not None]
+    return sorted(found, key=lambda alias: alias.name)
+
+
+def member_ids(view: View, fingerprint: str) -> list[int]:
+    """Return the IDs of the members that have an image's files."""
+    return sorted(int(number) for number in view.raw_records(PLACEMENTS.name, fingerprint))
+
+
+def check_size(image: Image) -> None:
+    """Raise TooLarge if an image record is so large that the transaction to delete it might not fit."""
+    if (size := len(IMAGES.encode(image))) > _MAX_RECORD_SIZE:
+        raise TooLarge(
+            f"The properties of the image are too large: {size} bytes, at most {_MAX_RECORD_SIZE} are allowed"
+        )
+
+
+def add(tx: Tx, fingerprint: str, image: Image, member: int) -> None:
+    """Insert an image record and its placement on a member. An image that is being deleted is revived.
+
+    Raises:
+        AlreadyExists: The image already exists.
+    """
+    known = tx.get(IMAGES, fingerprint)
+    if known is not None and known.phase == "created":
+        raise AlreadyExists("Image with same fingerprint already exists")
+    tx.put(IMAGES, fingerprint, image)
+    add_placement(tx, fingerprint, member)
+
+
+def add_placement(tx: Tx, fingerprint: str, member: int) -> None:
+    """Record that a member has an image's files.
+
+    Raises:
+        NotFound: The image has been deleted.
+    """
+    if tx.get(IMAGES, fingerprint) is None:
+        raise NotFound(f"Image '{fingerprint}' not found")
+    tx.put(PLACEMENTS, str(member), Marker(), fingerprint)
+
+
+def remove_placement(tx: Tx, fingerprint: str, member: int) -> None:
+    """Record that a member no longer has an image's files. A deleted image's record goes with its last placement."""
+    if tx.get(PLACEMENTS, str(member), fingerprint) is not None:
+        tx.delete(PLACEMENTS, str(member), fingerprint)
+    image = tx.get(IMAGES, fingerprint)
+    if image is not None and image.phase == "deleting" and not tx.raw_records(PLACEMENTS.name, fingerprint):
+        tx.delete(IMAGES, fingerprint)
+
+
+def drop_removed_member(tx: Tx, fingerprint: str, member: int) -> None:
+    """Drop a removed member's placement of an image, and delete the image if that was the only copy."""
+    remove_placement(tx, fingerprint, member)
+    if not member_ids(tx, fingerprint) and tx.get(IMAGES, fingerprint) is not None:
+        mark_deleting(tx, fingerprint)
+
+
+def replace(tx: Tx, prefix: str, *, public: bool, auto_update: bool, properties: Mapping[str, str]) -> None:
+    """Replace an image's editable fields: `public`, `auto_update` and the properties."""
+    if "" in properties:
+        raise Invalid("Image property names must not be empty")
+    fingerprint, image = find(tx, prefix)
+    changed = msgspec.structs.replace(image, public=public, auto_update=auto_update, properties=dict(properties))
+    if changed != image:
+        tx.put(IMAGES, fingerprint, changed)
+
+
+class Amendment(TypedDict):
+    """The options of a request to copy an image from another server. "", False and {} leave a field unchanged."""
+
+    filename: str
+    public: bool
+    auto_update: bool
+    properties: Mapping[str, str]
+
+
+def amend(tx: Tx, fingerprint: str, **options: Unpack[Amendment]) -> None:
+    """Apply the options of a copy request to an image. `auto_update` is ignored if it has no update source.
+
+    Raises:
+        NotFound: The image does not exist.
+    """
+    fingerprint, image = find(tx, fingerprint)
+    changed = msgspec.structs.replace(
+        image,
+        filename=options["filename"] or image.filename,
+        public=options["public"] or image.public,
+        auto_update=image.auto_update or (options["auto_update"] and image.update_source is not None),
+        properties={**image.properties, **options["properties"]},
+    )
+    if changed != image:
+        check_size(changed)
+        tx.put(IMAGES, fingerprint, changed)
+
+
+def update_existing(
+    tx: Tx, fingerprint: str, wanted: Callable[[Image], Image], server: str, *, updated: bool = False
+) -> None:
+    """Handle a request to copy from `server` an image that already exists in the cluster.
+
+    A cached image without aliases becomes permanent, as `wanted` modifies it. An update source on a different server
+    would control where the new aliases point next. That source is therefore dropped, or the request is rejected if
+    auto-update applies.
+
+    Args:
+        updated: The request enables auto-update.
+
+    Raises:
+        NodeError: The image is or would be auto-updated from a different server.
+    """
+    image = tx.get(IMAGES, fingerprint)
+    if image is None or image.phase != "created":
+        return
+    if image.cached and not aliases(tx, fingerprint):
+        tx.put(IMAGES, fingerprint, wanted(image))
+    elif image.auto_update or updated:
+        _check_server(fingerprint, image, server)
+    elif image.update_source is not None and image.update_source.server != server:
+        tx.put(IMAGES, fingerprint, msgspec.structs.replace(image, update_source=None))
+
+
+def check_already_public(view: View, fingerprint: str) -> None:
+    """Raise NodeError if a copy request would make an existing private image public.
+
+    A remote server could choose which one: it can list an image that it does not have, and clients pass on its
+    fingerprints.
+    """
+    if not find(view, fingerprint)[1].public:
+        raise NodeError(
+            f"Image {fingerprint[:12]} already exists and is private: to make it public, use lxc image edit"
+        )
+
+
+def _check_server(fingerprint: str, image: Image, server: str) -> None:
+    """Raise NodeError if an image has an update source on a server other than `server`."""
+    if image.update_source is not None and image.update_source.server != server:
+        how = "is kept up to date" if image.auto_update else "would be updated"
+        raise NodeError(
+            f"Image {fingerprint[:12]} already exists and {how} from {image.update_source.server}: delete it "
+            "first, or keep using that server"
+        )
+
+
+def is_use_recent(view: View, fingerprint: str) -> bool:
+    """Return whether an image's recorded last-used time is recent enough to need no update."""
+    return time.time() - (view.get(USES, fingerprint) or ImageUse()).last_used_at < _LAST_USED_RESOLUTION
+
+
+def record_use(tx: Tx, fingerprint: str) -> None:
+    """Set an image's last-used time to now, unless it is already recent."""
+    if not is_use_recent(tx, fingerprint) and tx.get(IMAGES, fingerprint) is not None:
+        tx.put(USES, fingerprint, ImageUse(last_used_at=time.time()))
+
+
+def mark_deleting(tx: Tx, prefix: str) -> str:
+    """Delete an image's aliases, mark the image for deletion, and return its fingerprint.
+
+    Each member that has its files then removes them.
+    """
+    fingerprint, image = find(tx, prefix)
+    for alias in aliases(tx, fingerprint):
+        remove_alias(tx, alias.name)
+    if tx.get(USES, fingerprint) is not None:
+        tx.delete(USES, fingerprint)
+    if tx.raw_records(PLACEMENTS.name, fingerprint):
+        tx.put(IMAGES, fingerprint, msgspec.structs.replace(image, phase="deleting"))
+    else:
+        tx.delete(IMAGES, fingerprint)
+    return fingerprint
+
+
+def check_auto_update_unchanged(view: View, fingerprint: str, auto_update: bool) -> None:
+    """Check that an image's `auto_update` has not changed since its refresh began.
+
+    Raises:
+        NodeError: It has changed.
+        NotFound: The image no longer exists.
+    """
+    if find(view, fingerprint)[1].auto_update != auto_update:
+        raise NodeError(f"Image {fingerprint[:12]} was not refreshed: its auto_update was changed during the refresh")
+
+
+def supersede(tx: Tx, old: str, new: str, auto_update: bool) -> None:
+    """Delete an image in favour of a newer one, which takes over its aliases and last-used time.
+
+    Raises:
+        NodeError: `auto_update` has changed, or the new image's update source is a different server, which would then
+            control the aliases.
+    """
+    check_auto_update_unchanged(tx, old, auto_update)
+    if (source := find(tx, old)[1].update_source) is not None and aliases(tx, old):
+        _check_server(*find(tx, new), source.server)
+    for alias in aliases(tx, old):
+        replace_alias(tx, alias.name, new, alias.description)
+    used, since = tx.get(USES, old), tx.get(USES, new) or ImageUse()
+    if used is not None and used.last_used_at > since.last_used_at:
+        tx.put(USES, new, used)
+    mark_deleting(tx, old)
+
+
+# Aliases
+
+
+def find_alias(view: View, name: str) -> tuple[str, Alias]:
+    """Return (ID, record) of an image alias by name.
+
+    Raises:
+        NotFound: There is no such alias.
+    """
+    return view.get_by_name(ALIASES, name)
+
+
+def create_alias(tx: Tx, name: str, target: str, description: str) -> None:
+    """Create an image alias. `target` may be a fingerprint prefix."""
+    if not name or not target:
+        raise Invalid("name and target are required")
+    if tx.find(ALIAS_KIND, name) is not None:
+        raise AlreadyExists(f"Alias '{name}' already exists")
+    fingerprint, _image = find(tx, target)
+    id = str(uuid.uuid4())
+    tx.register_name(ALIAS_KIND, name, id)
+    tx.put(ALIASES, id, Alias(name=name, target=fingerprint, description=description))
+    tx.add_reference(IMAGES.reference(fingerprint), f"alias:{id}")
+
+
+def create_aliases(tx: Tx, target: str, wanted: Iterable[tuple[str, str]]) -> None:
+    """Create (name, description) aliases for a new image.
+
+    Raises:
+        NodeError: An alias already exists.
+    """
+    for name, description in wanted:
+        if tx.find(ALIAS_KIND, name) is not None:
+            raise NodeError(f"Alias already exists: {name}")
+        create_alias(tx, name, target, description)
+
+
+def replace_alias(tx: Tx, name: str, target: str, description: str) -> None:
+    """Replace the target and description of an image alias."""
+    if not target:
+        raise Invalid("The target field is required")
+    id, alias = find_alias(tx, name)
+    fingerprint, _image = find(tx, target)
+    if fingerprint != alias.target:
+        tx.remove_reference(IMAGES.reference(alias.target), f"alias:{id}")
+        tx.add_reference(IMAGES.reference(fingerprint), f"alias:{id}")
+    tx.put(ALIASES, id, Alias(name=name, target=fingerprint, description=description))
+
+
+def rename_alias(tx: Tx, name: str, new: str) -> None:
+    """Rename an image alias."""
+    if not new:
+        raise Invalid("name and target are required")
+    id, alias = find_alias(tx, name)
+    tx.register_name(ALIAS_KIND, new, id, f"Alias '{new}' already in use")
+    tx.release_name(ALIAS_KIND, name)
+    tx.put(ALIASES, id, msgspec.structs.replace(alias, name=new))
+
+
+def remove_alias(tx: Tx, name: str) -> None:
+    """Delete an image alias, leaving its image in place."""
+    id, alias = find_alias(tx, name)
+    tx.release_name(ALIAS_KIND, name)
+    tx.remove_reference(IMAGES.reference(alias.target), f"alias:{id}")
+    tx.delete(ALIASES, id)

@@ -1,0 +1,42 @@
+"""Build an image record from the image's metadata.yaml."""
+
+import time
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import metadata
+from lxdnode.drivers.images.unpack import check_split
+from lxdnode.node.errors import NodeError
+from lxdnode.node.images.files import ImageFiles
+from lxdnode.node.images.records import Image
+
+
+async def check_file_boundary(files: ImageFiles) -> None:
+    """Raise NodeError if an image is split into metadata and rootfs files at the wrong offset.
+
+    The fingerprint covers only their concatenation, so it does not detect this.
+    """
+    try:
+        await check_split(files.image, files.rootfs)
+    except DriverError as error:
+        raise NodeError(str(error)) from None
+
+
+async def describe(files: ImageFiles) -> Image:
+    """Return an image record built from the metadata.yaml in an image's files.
+
+    Raises:
+        NodeError: The files are not a valid image.
+    """
+    try:
+        image_metadata = await metadata.read(files.image)
+    except DriverError as error:
+        raise NodeError(str(error)) from None
+    return Image(
+        size=files.size,
+        architecture=image_metadata.architecture,
+        split=files.rootfs is not None,
+        properties=image_metadata.properties,
+        created_at=image_metadata.creation_date,
+        expires_at=image_metadata.expiry_date,
+        uploaded_at=time.time(),
+    )

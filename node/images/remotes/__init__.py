@@ -1,0 +1,1 @@
+"""Clients for remote image servers."""

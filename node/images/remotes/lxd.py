@@ -1,0 +1,82 @@
+"""Client for images on a remote LXD server: public images, and private ones with a secret."""
+
+from datetime import datetime
+from typing import Annotated, Any
+from urllib.parse import quote
+
+import msgspec
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.client import ConnectionOptions
+from lxdnode.node.http.connection import HttpResponse
+from lxdnode.node.images import multipart
+from lxdnode.node.images.multipart import Write
+from lxdnode.node.images.records import Image, Remote
+from lxdnode.node.images.remotes.base import FoundImage, validate_fingerprint
+
+_MAX_RESPONSE_SIZE = 256 << 10
+"""Maximum size in bytes of a response other than an image download."""
+_Timestamp = Annotated[datetime, msgspec.Meta(tz=True)]
+
+
+class _ApiImage(msgspec.Struct):
+    """An image object as returned by a remote LXD server."""
+
+    fingerprint: str
+    architecture: str
+    size: int
+    created_at: _Timestamp
+    expires_at: _Timestamp
+    filename: str = ""
+    properties: dict[str, str] | None = None
+
+
+class LxdServer:
+    """Image server client for LXD's API. `secret` grants access to one private image."""
+
+    def __init__(self, source: Remote, secret: str, way: ConnectionOptions) -> None:
+        self._url = f"{source.server}/1.0/images"
+        self._way = way
+        self._query = f"?secret={quote(secret)}" if secret else ""
+
+    async def find(self, name: str) -> FoundImage:
+        """Look up an image by alias or fingerprint. With a secret, `name` must be a fingerprint."""
+        if not self._query:
+            name = await self._resolve_alias(name)
+        body = (await self._get(f"{quote(name, safe='')}{self._query}")).metadata()
+        try:
+            image = msgspec.convert(body, _ApiImage)
+        except msgspec.ValidationError as error:
+            raise NodeError(f"{self._url}/{name} returned an invalid image object: {error}") from None
+        return FoundImage(validate_fingerprint(image.fingerprint, self._url), _record(image), image.size)
+
+    async def _resolve_alias(self, name: str) -> str:
+        """Resolve an alias to its fingerprint, or return the name unchanged if it is not an alias."""
+        response = await self._get(f"aliases/{quote(name, safe='')}")
+        if response.status in (403, 404):
+            return name
+        body: Any = response.metadata()
+        return str(body.get("target", "")) if isinstance(body, dict) else ""
+
+    async def _get(self, path: str) -> HttpResponse:
+        return await http_client.fetch(f"{self._url}/{path}", self._way, limit=_MAX_RESPONSE_SIZE)
+
+    async def download(self, found: FoundImage, write: Write) -> None:
+        """Download an image and pass its bytes to `write`. For a split image, the metadata comes first."""
+        url = f"{self._url}/{found.fingerprint}/export"
+        async with http_client.exchange(url + self._query, self._way) as exchange:
+            if exchange.status != 200:
+                raise NodeError(f"Unable to fetch {url}: {exchange.status}")
+            await multipart.receive(exchange.headers.get("content-type", ""), exchange.chunks(), write)
+
+
+def _record(image: _ApiImage) -> Image:
+    return Image(
+        size=image.size,
+        architecture=image.architecture,
+        filename=image.filename,
+        properties=image.properties or {},
+        created_at=image.created_at.timestamp(),
+        expires_at=image.expires_at.timestamp(),
+    )

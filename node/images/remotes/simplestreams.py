@@ -1,0 +1,264 @@
+"""Client for simplestreams image servers, with a cache of their product lists.
+
+Delta downloads are not supported, since they only save traffic.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from lxdnode.drivers.images.architectures import canonical, host_architectures
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.client import ConnectionOptions
+from lxdnode.node.images.files import PARTS
+from lxdnode.node.images.multipart import Write
+from lxdnode.node.images.records import Image, Remote
+from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch, is_fingerprint
+
+_MEMORY_BUDGET, _OBJECT_COST, _COMMA_COST = 64 << 20, 400, 100
+"""Memory budget in bytes for all lists of one server, and the estimated decoded cost of each JSON object and each
+comma.
+"""
+_CACHE_TTL = 3600.0
+"""Seconds for which a server's listing is cached. It is used for as long again if the server is unreachable."""
+T = TypeVar("T")
+_UBUNTU = "https://cloud-images.ubuntu.com"
+
+
+class _Entry(msgspec.Struct):
+    path: str = ""
+    datatype: str = ""
+    products: list[str] | None = None
+
+
+class _Index(msgspec.Struct):
+    index: dict[str, _Entry] = {}
+
+
+class _Item(msgspec.Struct):
+    ftype: str = ""
+    path: str = ""
+    size: int = 0
+    sha256: str = ""
+    combined_sha256: str = ""
+    combined_rootxz_sha256: str = ""
+    combined_squashfs_sha256: str = ""
+
+
+class _Version(msgspec.Struct):
+    items: dict[str, _Item] = {}
+    label: str = ""
+
+
+class _Product(msgspec.Struct):
+    aliases: str = ""
+    arch: str = ""
+    os: str = ""
+    release: str = ""
+    release_title: str = ""
+    version: str = ""
+    support_eol: str = ""
+    versions: dict[str, _Version] = {}
+
+
+class Products(msgspec.Struct):
+    """A simplestreams product list, reduced to the fields that are used."""
+
+    products: dict[str, _Product] = {}
+
+
+@dataclass(frozen=True)
+class _Listed:
+    """One version of a simplestreams product, which corresponds to one image."""
+
+    product: _Product
+    found: FoundImage
+    created_at: float
+
+    def names(self) -> Iterator[str]:
+        """Yield the image's aliases. Those without an architecture suffix apply only to the host's architecture."""
+        assert self.found.image is not None
+        for name in filter(None, self.product.aliases.split(",")):
+            if self.found.image.architecture == host_architectures()[0]:
+                yield name
+            yield f"{name}/{self.product.arch}"
+
+
+@dataclass(frozen=True)
+class Listing:
+    """The images on a simplestreams server: images by fingerprint, and fingerprints by alias."""
+
+    images: Mapping[str, FoundImage]
+    aliases: Mapping[str, str]
+
+    def find(self, name: str) -> FoundImage:
+        """Look up an image by alias or fingerprint prefix. Raise NodeError unless exactly one matches."""
+        wanted = self.aliases.get(name, name)
+        matching = [one for fingerprint, one in self.images.items() if fingerprint.startswith(wanted)]
+        if not matching or not wanted:
+            raise NodeError("The requested image couldn't be found.")
+        if len(matching) > 1:
+            raise NodeError("Provided partial image fingerprint matches more than one image")
+        return matching[0]
+
+
+def listing(server: str, products: Iterable[Products]) -> Listing:
+    """Build a listing from simplestreams product lists. Each alias goes to the newest image of the first release with
+    it.
+    """
+    listed = [one for each in products for one in _listed(server, each)]
+    # Truncate the names: they are compared for every version, and the sort holds the GIL.
+    listed.sort(key=lambda one: (one.product.os[:100], one.product.release[:100], -one.created_at))
+    aliases: dict[str, str] = {}
+    newest = {id(one.product): one for one in reversed(listed)}  # A product's other versions have the same aliases.
+    for one in (one for one in listed if one is newest[id(one.product)]):
+        for name in one.names():
+            short = name.removeprefix("ubuntu/") if server.startswith(_UBUNTU) else name
+            aliases.setdefault(short, one.found.fingerprint)
+    return Listing({one.found.fingerprint: one.found for one in listed}, aliases)
+
+
+def _listed(server: str, products: Products) -> Iterator[_Listed]:
+    for product in products.products.values():
+        try:
+            architecture = canonical(product.arch)
+        except ValueError:
+            continue
+        for serial, version in product.versions.items():
+            found = _found(server, version)
+            if found is None or not found.size or (created_at := _parse_date(serial[:8], "%Y%m%d")) is None:
+                continue
+            image = _image(product, version, serial, created_at, architecture)
+            yield _Listed(product, replace(found, image=image), created_at)
+
+
+def _found(server: str, version: _Version) -> FoundImage | None:
+    """Return the files of a product version, preferring squashfs to a tarball, or None if any are missing."""
+    by_type = {item.ftype: item for item in version.items.values()}
+    metadata = by_type.get("lxd.tar.xz")
+    if metadata is None:
+        return None
+    combined = {"squashfs": metadata.combined_squashfs_sha256, "root.tar.xz": metadata.combined_rootxz_sha256}
+    for kind, own in combined.items():
+        fingerprint = own or metadata.combined_sha256
+        if (root := by_type.get(kind)) is not None and is_fingerprint(fingerprint):
+            both = zip(PARTS, (metadata, root), strict=True)
+            files = tuple(RemoteFile(part, f"{server}/{item.path}", item.sha256) for part, item in both)
+            return FoundImage(fingerprint, size=metadata.size + root.size, files=files)
+    return None
+
+
+def _image(product: _Product, version: _Version, serial: str, created_at: float, architecture: str) -> Image:
+    label = f" ({version.label})" if version.label else ""
+    properties = {
+        "os": product.os,
+        "release": product.release,
+        "version": product.version,
+        "architecture": product.arch,
+        "label": version.label,
+        "serial": serial,
+        # Truncated, since each version has its own copy.
+        "description": f"{product.os:.100} {product.release_title:.100} {product.arch}{label} ({serial})",
+    }
+    *_, metadata = [item for item in version.items.values() if item.ftype == "lxd.tar.xz"]
+    return Image(
+        size=0,
+        architecture=architecture,
+        filename=metadata.path.rpartition("/")[2],
+        properties={name: value for name, value in properties.items() if value},
+        created_at=created_at,
+        expires_at=_parse_date(product.support_eol[:100], "%Y-%m-%d") or 0.0,
+    )
+
+
+def _parse_date(text: str, pattern: str) -> float | None:
+    """Parse a UTC date into a Unix timestamp, or return None if it is invalid."""
+    try:
+        return datetime.strptime(text, pattern).replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        return None
+
+
+class ListingCache:
+    """Cache of the listings of simplestreams servers."""
+
+    def __init__(self) -> None:
+        self._entries: dict[tuple[str, ConnectionOptions], tuple[float, Listing]] = {}
+
+    async def get(self, server: str, way: ConnectionOptions) -> Listing:
+        """Return a server's listing, from the cache if it is fresh and was fetched with the same connection options.
+
+        Raises:
+            NodeError: The server is unreachable and no listing from the last two hours is cached.
+        """
+        key = server, way
+        known, now = self._entries.get(key), trio.current_time()
+        if known is not None and now < known[0] + _CACHE_TTL:
+            return known[1]
+        try:
+            found = await _fetch_listing(server, way)
+        except NodeError:
+            if known is not None and now < known[0] + 2 * _CACHE_TTL:
+                return known[1]
+            raise
+        self._entries = {one: each for one, each in self._entries.items() if now < each[0] + 2 * _CACHE_TTL}
+        self._entries[key] = now, found
+        return found
+
+
+async def _fetch_listing(server: str, way: ConnectionOptions) -> Listing:
+    lists = _ListFetcher(server, way)
+    index = await lists.get("streams/v1/index.json", _Index)
+    wanted = [one for one in index.index.values() if one.datatype == "image-downloads" and one.products]
+    products = [await lists.get(one.path, Products) for one in wanted]
+    return await trio.to_thread.run_sync(listing, server, products)
+
+
+class _ListFetcher:
+    """Fetches the JSON lists of one server under a shared size limit, because the server controls their number."""
+
+    def __init__(self, server: str, way: ConnectionOptions) -> None:
+        self._server = server
+        self._way = way
+        self._remaining_budget = _MEMORY_BUDGET
+
+    async def get(self, path: str, kind: type[T]) -> T:
+        """Fetch and decode one simplestreams JSON file. Raise NodeError if it is missing, invalid or too large."""
+        url = f"{self._server}/{path}"
+        response = await http_client.fetch(url, self._way, limit=self._remaining_budget)
+        if response.status != 200:
+            raise NodeError(f"Unable to fetch {url}: {response.status}")
+        commas = sum(map(response.body.count, (b",", rb"\u002c", rb"\u002C")))
+        self._remaining_budget -= len(response.body) + _OBJECT_COST * response.body.count(b"{") + _COMMA_COST * commas
+        if self._remaining_budget < 0:
+            raise NodeError(f"{url} lists more than can be kept in memory: the simplestreams size limit was exceeded")
+        try:
+            return await trio.to_thread.run_sync(partial(msgspec.json.decode, response.body, type=kind))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise NodeError(f"{url} is not a valid simplestreams image list: {error}") from None
+
+
+class SimplestreamsServer:
+    """Image server client for the simplestreams protocol."""
+
+    def __init__(self, source: Remote, secret: str, way: ConnectionOptions, listings: ListingCache) -> None:
+        if secret:
+            raise NodeError("Private images aren't supported by the simplestreams protocol")
+        self._server = source.server
+        self._way = way
+        self._listings = listings
+
+    async def find(self, name: str) -> FoundImage:
+        """Look up an image by alias or fingerprint prefix."""
+        return (await self._listings.get(self._server, self._way)).find(name)
+
+    async def download(self, found: FoundImage, write: Write) -> None:
+        """Download an image's metadata and rootfs files, verifying the hash of each, and pass them to `write`."""
+        for file in found.files:
+            await fetch(file, self._way, write)

@@ -1,0 +1,43 @@
+"""Download unified images from a plain URL, for the `direct` protocol and the `url` source type."""
+
+from collections.abc import Iterable
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.client import ConnectionOptions
+from lxdnode.node.images.files import PARTS
+from lxdnode.node.images.multipart import Write
+from lxdnode.node.images.records import Remote
+from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch, validate_fingerprint
+
+
+class DirectServer:
+    """Image server client for a single unified image at a URL."""
+
+    def __init__(self, source: Remote, way: ConnectionOptions) -> None:
+        self._url = source.server
+        self._way = way
+
+    async def find(self, name: str) -> FoundImage:
+        """Return the image at the URL. `name` must be its fingerprint."""
+        return FoundImage(validate_fingerprint(name, self._url))
+
+    async def download(self, found: FoundImage, write: Write) -> None:
+        """Download the image file and pass its bytes to `write`."""
+        await fetch(RemoteFile(PARTS[0], self._url, found.fingerprint), self._way, write)
+
+
+async def resolve_url(url: str, way: ConnectionOptions, architectures: Iterable[int], version: str) -> Remote:
+    """Resolve a `url` image source through the LXD-Image-URL and LXD-Image-Hash response headers.
+
+    Raises:
+        NodeError: The request failed or a header is missing.
+    """
+    request_headers = {"LXD-Server-Architectures": ", ".join(map(str, architectures)), "LXD-Server-Version": version}
+    async with http_client.exchange(url, way, method="HEAD", headers=request_headers) as exchange:
+        headers = exchange.headers
+    if not headers.get("lxd-image-hash"):
+        raise NodeError("Missing LXD-Image-Hash header")
+    if not headers.get("lxd-image-url"):
+        raise NodeError("Missing LXD-Image-URL header")
+    return Remote(server=headers["lxd-image-url"], protocol="direct", alias=headers["lxd-image-hash"])

@@ -1,0 +1,89 @@
+"""Transaction functions that allocate addresses to NICs with an IP filter and no static address.
+
+The filter must know the address before the guest asks for one, so it is chosen here and becomes a static lease. It is
+stored in `Status`, not in a `volatile.*` key, because LXD refuses a backup with an unknown volatile key."""
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.network.allocation import NONE, DhcpServer
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Allocation, Expanded, Status, expand
+from lxdnode.node.networks import used_by
+from lxdnode.node.store.tables import CLAIMS, Tx, View
+
+_CLAIMS = "ip"
+"""Claim group that prevents concurrent allocation of the same address. Claims are named `NETWORK/ADDRESS`."""
+
+
+def nics_needing_addresses(found: Expanded) -> Iterator[tuple[used_by.Nic, list[str]]]:
+    """Yield each NIC that needs an allocation, with the address keys that it lacks."""
+    for nic in used_by.nics_of(found):
+        device = found.devices[nic.device]
+        keys = [key for key, switch in IP_FILTERS.items() if is_true(device.get(switch)) and not device.get(key)]
+        if keys and nic.type == "bridged":
+            yield nic, keys
+
+
+def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool) -> None:
+    """Give a container the addresses that it lacks, and replace those that have become unusable.
+
+    Args:
+        servers: The DHCP servers of the container's managed networks on this member, by name.
+        in_use: The guest is running with its addresses, so it keeps them while they are in the DHCP range.
+
+    Raises:
+        DriverError: A network has no free address.
+    """
+    found = expand(tx, id)
+    allocations: dict[str, Allocation] = {}
+    for nic, keys in nics_needing_addresses(found):
+        if (server := servers.get(nic.parent)) is None:
+            continue  # An unmanaged bridge. The NIC fails to start and says why.
+        old = found.status.allocations.get(nic.device)
+        previous = old.addresses if old and old.network == nic.parent else {}
+        addresses = {}
+        for key in keys:
+            address = previous.get(key, "")
+            if derived := server.derived_address(key, nic.hwaddr):
+                address = derived
+            elif not (in_use and server.is_in_range(key, address)):
+                address = server.choose(key, nic.hwaddr, address, _used_addresses(tx.peek, nic, allocations))
+            addresses[key] = address
+        allocations[nic.device] = Allocation(network=nic.parent, addresses=addresses)
+    if allocations != found.status.allocations:
+        release(tx, id, found.status)
+        for name in _claim_names(allocations):
+            # A SLAAC address is taken if a copy has the same MAC address. The start checks for that conflict.
+            if tx.get(CLAIMS, name, _CLAIMS) is None:
+                tx.claim(_CLAIMS, name, CONTAINERS.reference(id))
+        tx.put(STATUS, id, msgspec.structs.replace(found.status, allocations=allocations))
+
+
+def release(tx: Tx, id: str, status: Status) -> None:
+    """Release the addresses that were allocated to a container."""
+    for name in _claim_names(status.allocations):
+        claim = tx.get(CLAIMS, name, _CLAIMS)
+        if claim is not None and claim.owner == CONTAINERS.reference(id):
+            tx.release(_CLAIMS, name)
+
+
+def _claim_names(allocations: Mapping[str, Allocation]) -> list[str]:
+    pairs = ((one.network, address) for one in allocations.values() for address in one.addresses.values())
+    return [f"{network}/{address}" for network, address in pairs if address != NONE]
+
+
+def _used_addresses(view: View, own: used_by.Nic, chosen: Mapping[str, Allocation]) -> set[str]:
+    """Return the addresses that other NICs have on the network of a NIC, including those `chosen` just now."""
+    taken: set[str] = set()
+    for id, _container in view.all(CONTAINERS):
+        found = expand(view, id)
+        is_own = found.name == own.container
+        nics = [nic for nic in used_by.nics_of(found) if nic.parent == own.parent]
+        taken.update(one for nic in nics if not (is_own and nic.device == own.device) for one in (nic.ipv4, nic.ipv6))
+        # Also those of a filter that is turned off: the address stays claimed until the next allocation.
+        allocations = (chosen if is_own else found.status.allocations).values()
+        taken.update(address for one in allocations if one.network == own.parent for address in one.addresses.values())
+    return taken

@@ -1,0 +1,156 @@
+"""Autostart containers when the daemon starts, and stop them when the host shuts down.
+
+This module decides which containers start or stop, in what order, and which must wait for the cluster.
+"""
+
+from collections.abc import Callable
+
+import structlog
+import trio
+
+from lxdnode.drivers.config import is_false, is_true, parse_integer
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
+from lxdnode.drivers.lxc.forkserver.client import open_fork_server
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.state import Node
+
+logger = structlog.get_logger(__name__)
+_START_TIMEOUT = 30.0
+"""Seconds to wait for one container's start before moving on to the next. Container root, or the author of its image or
+checkpoint, can make a start hang forever.
+"""
+_START_ACTIONS = ("start", "restart")
+"""Lock actions after which a container is running. A reboot from inside the container counts as a start."""
+_DEFAULT_SHUTDOWN_TIMEOUT = 30
+"""Default number of seconds that a container gets to shut down when the host shuts down."""
+
+
+class Autostart:
+    """Starts containers at daemon startup and stops them at host shutdown.
+
+    Attributes:
+        may_start: Set once the running containers are known, so containers can be started and stopped.
+        done: Set once every autostart has succeeded, failed or timed out.
+    """
+
+    def __init__(self, node: Node, containers: Lifecycle) -> None:
+        self._node = node
+        self._containers = containers
+        self.may_start = trio.Event()
+        self.done = trio.Event()
+        self._queued: set[str] = set()
+
+    async def start_containers(self, chosen: Callable[[str], bool]) -> None:
+        """Start the autostart containers accepted by `chosen`, in priority order.
+
+        Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped.
+        """
+        lifecycle, view = self._containers, self._node.store.view()
+        mine = [id for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
+        due = [
+            one
+            for one in map(lifecycle.runner.reports.expand_with_pending, mine)
+            if lifecycle.runner.live(one.id) is None and _should_autostart(one) and one.id not in self._queued
+        ]
+        self._queued.update(one.id for one in due)
+        for one in sorted(due, key=lambda one: (-_int_config(one, "boot.autostart.priority"), one.name)):
+            ended = trio.Event()
+            lifecycle.runner.start_task(self._start, one, ended)
+            with trio.move_on_after(_START_TIMEOUT):
+                await ended.wait()
+            await trio.sleep(max(_int_config(one, "boot.autostart.delay"), 0))
+
+    async def _start(self, one: Expanded, ended: trio.Event) -> None:
+        try:
+            now = self._containers.runner.reports.expand_with_pending(
+                one.id
+            )  # It may have changed while others started.
+            is_due = now.container.member == self._node.member and _should_autostart(now)
+            if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
+                await self._containers.start(one.id, stateful=now.status.stateful)
+        except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
+            logger.error("failed to autostart container", container=one.name, exc_info=error)
+        self._queued.discard(one.id)
+        ended.set()
+
+    async def stop_all(self) -> None:
+        """Stop all containers on this member in priority order, for host shutdown.
+
+        Containers that were not frozen start again with the daemon. A container without a database record keeps
+        running, unless the whole database is older than the host's state.
+        """
+        if self._node.watermark.is_ahead:
+            await self._stop_all_without_database()
+            return
+        view = self._node.store.view()
+        groups: dict[int, list[Expanded]] = {}
+        starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]
+        for id in [id for id in {*self._containers.runner.all(), *starting} if view.get(CONTAINERS, id) is not None]:
+            found = expand(view, id)
+            groups.setdefault(_int_config(found, "boot.stop.priority"), []).append(found)
+        for _, group in sorted(groups.items(), reverse=True):
+            async with trio.open_nursery() as nursery:
+                for found in group:
+                    nursery.start_soon(self._stop_and_log_errors, found)
+
+    async def _stop_all_without_database(self) -> None:
+        """Stop all running containers in parallel without updating the database, which is too old to identify them."""
+        runner = self._containers.runner
+        async with open_fork_server() as spawner, trio.open_nursery() as nursery:
+            runtime = Runtime(spawner, runner.layout, self._node.directory / "containers")
+            for running in (await runtime.reattach_all(lambda name: runner.paths(name).stopped)).values():
+                nursery.start_soon(_shut_down, running)
+
+    async def _stop_and_log_errors(self, found: Expanded) -> None:
+        try:
+            await self._stop(found)
+        except DriverError as error:  # Still stop the other containers.
+            logger.error("failed to stop container at host shutdown", container=found.name, error=str(error))
+
+    async def _stop(self, found: Expanded) -> None:
+        lifecycle, locks = self._containers, self._node.locks
+        if lifecycle.runner.live(found.id) is None and locks.holder(found.id) in _START_ACTIONS:
+            with trio.move_on_after(_START_TIMEOUT):
+                async with locks.hold(found.id, "stop"):
+                    pass  # The start has now succeeded or failed.
+        live = lifecycle.runner.live(found.id)
+        if live is None:
+            return
+        live.busy = True
+        power = "FROZEN" if live.is_frozen else "RUNNING"
+        try:
+            await lifecycle.shut_down(
+                found.id, live, max(_int_config(found, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0)
+            )
+            event = "container-shutdown"
+        except NodeError:
+            await live.running.kill()
+            event = "container-stopped"
+        await live.ended.wait()
+        await lifecycle.runner.reports.report(found.id, STOPPED, event, power=power)
+
+
+async def _shut_down(running: RunningContainer) -> None:
+    try:
+        await running.freeze(False)
+        with trio.move_on_after(_DEFAULT_SHUTDOWN_TIMEOUT):
+            await running.shut_down()
+        await running.kill()
+        await running.wait_stopped()
+    except DriverError as error:
+        logger.error("failed to stop container at host shutdown", container=running.name, error=str(error))
+
+
+def _int_config(found: Expanded, key: str, default: int = 0) -> int:
+    text = found.config.get(key, "")
+    return parse_integer(text) if text else default
+
+
+def _should_autostart(found: Expanded) -> bool:
+    wanted = found.config.get("boot.autostart", "")
+    if found.container.phase != "created" or is_false(wanted):
+        return False
+    return is_true(wanted) or found.status.volatile.get("volatile.last_state.power") == "RUNNING"

@@ -1,0 +1,225 @@
+"""Encode and parse the backup metadata files `index.yaml` and `backup.yaml`.
+
+Output is compatible with LXD 5.0. Input from LXD 3.3 and 5.0 is accepted. This module does no file I/O. Parsing can
+take a second or two, so call it from a worker thread.
+"""
+
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+import msgspec
+import trio
+import yaml
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.images.metadata import load_untrusted_yaml
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances.records import Devices, Expanded, Snapshot
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.migration.messages import Subvolume
+from lxdnode.node.storage.records import Pool
+from lxdnode.node.store.tables import View
+from lxdnode.node.timeutil import ZERO_TIME, to_datetime
+
+T = TypeVar("T", bound=msgspec.Struct)
+_NULL = ("null", "~", "")
+
+
+class BackupInstance(msgspec.Struct):
+    """A container or snapshot entry in `backup.yaml`. Only the last component of a snapshot's name is used."""
+
+    name: str = ""
+    architecture: str = ""
+    description: str = ""
+    ephemeral: bool = False
+    config: dict[str, str] = {}
+    devices: Devices = {}
+    profiles: list[str] = []
+    created_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
+    last_used_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
+    stateful: bool = False
+    expires_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def to_backup_instance(found: Expanded) -> BackupInstance:
+    """Convert an expanded container or snapshot to its `backup.yaml` entry."""
+    return BackupInstance(
+        name=found.name,
+        architecture=found.container.architecture,
+        description=found.container.description,
+        ephemeral=found.container.ephemeral,
+        config=dict(found.local),
+        devices=_copy_devices(found.container.devices),
+        profiles=list(found.profiles),
+        created_at=to_datetime(found.container.created_at),
+        last_used_at=to_datetime(found.status.last_used_at),
+        stateful=found.status.stateful,
+    )
+
+
+class BackupConfig(msgspec.Struct):
+    """Contents of `backup.yaml`. Newer LXD servers write `instance` instead of `container`."""
+
+    container: BackupInstance | None = None
+    instance: BackupInstance | None = None
+    snapshots: list[BackupInstance] = []
+
+
+class Index(msgspec.Struct):
+    """Contents of a backup's `index.yaml`.
+
+    Attributes:
+        optimized: The backup holds storage driver send streams instead of plain files.
+        config: Embedded copy of `backup.yaml`.
+    """
+
+    name: str = ""
+    backend: str = ""
+    pool: str = ""
+    snapshots: list[str] = []
+    optimized: bool = False
+    config: BackupConfig | None = None
+
+
+class _Header(msgspec.Struct):
+    subvolumes: list[Subvolume] = []
+
+
+def read_subvolumes(text: bytes) -> tuple[Subvolume, ...]:
+    """Parse `optimized_header.yaml` and return the nested subvolumes that it lists.
+
+    Raises:
+        Invalid: The text cannot be parsed.
+    """
+    header = _decode(text or b"{}", _Header, "optimized_header.yaml")
+    return tuple(one for one in header.subvolumes if one.path != "/")
+
+
+def read_index(text: bytes) -> Index:
+    """Parse a backup's `index.yaml`.
+
+    Raises:
+        Invalid: The text cannot be parsed.
+    """
+    return _decode(text, Index, "index.yaml")
+
+
+def read_backup_config(text: bytes) -> BackupConfig:
+    """Parse a backup's `backup.yaml`.
+
+    Raises:
+        Invalid: The text cannot be parsed.
+    """
+    return _decode(text, BackupConfig, "backup.yaml")
+
+
+def _decode(text: bytes, kind: type[T], name: str) -> T:
+    try:
+        return msgspec.convert(_without_nulls(load_untrusted_yaml(text)), kind, strict=False)
+    except (yaml.YAMLError, msgspec.ValidationError, RecursionError) as error:
+        raise Invalid(f"Could not parse the backup's {name}: {error}") from None
+
+
+def _without_nulls(document: Any) -> Any:
+    """Drop null fields from parsed backup metadata. The free-form `config` and `devices` maps are left unchanged."""
+    if isinstance(document, list):
+        return [_without_nulls(one) for one in document]
+    if not isinstance(document, dict) or ("config" not in document and "name" not in document):
+        is_description = isinstance(document, dict) and document.keys() & {"container", "instance"}
+        return {key: _without_nulls(value) for key, value in document.items()} if is_description else document
+    found = {key: value for key, value in document.items() if value not in _NULL}
+    nested = {key: _without_nulls(found[key]) for key in ("config", "snapshots") if key in found}
+    return found | nested
+
+
+async def write(
+    view: View, found: Expanded, snapshots: list[Snapshot], pool: Pool, location: str, *, optimized: bool = False
+) -> tuple[bytes, bytes]:
+    """Return the contents of `index.yaml` and `backup.yaml` for a container.
+
+    Encoding runs in a worker thread: with all the keys that an image can add, it takes seconds per snapshot.
+
+    Args:
+        location: Name of the container's cluster member.
+        optimized: The backup holds storage driver send streams instead of plain files.
+    """
+    description = {
+        "container": _container(found, location),
+        "snapshots": [_snapshot(view, found.id, one) for one in snapshots],
+        "pool": _pool(pool),
+        "volume": _volume(found.name, location),
+    }
+    index = {
+        "name": found.name,
+        "backend": pool.driver,
+        "privileged": is_true(found.config.get("security.privileged")),
+        "pool": found.container.pool,
+        **({"snapshots": [one.name for one in snapshots]} if snapshots else {}),
+        "optimized": optimized,
+        "optimized_header": optimized and pool.driver == "btrfs",
+        "type": "container",
+        **({"config": description} if optimized else {}),
+    }
+    return await trio.to_thread.run_sync(lambda: (_encode(index), _encode(description)), abandon_on_cancel=True)
+
+
+def write_header(subvolumes: list[Subvolume]) -> bytes:
+    """Return the contents of `optimized_header.yaml`, which maps each send stream to its subvolume."""
+    return _encode({"subvolumes": [msgspec.structs.asdict(one) | {"uuid": ""} for one in subvolumes]})
+
+
+def _encode(document: dict[str, Any]) -> bytes:
+    return yaml.safe_dump(document, sort_keys=False, allow_unicode=True).encode()
+
+
+def _common_fields(found: Expanded) -> dict[str, Any]:
+    """Return the `backup.yaml` fields that containers and snapshots have in common."""
+    return {
+        "architecture": found.container.architecture,
+        "config": dict(found.local),
+        "devices": _copy_devices(found.container.devices),
+        "ephemeral": found.container.ephemeral,
+        "profiles": list(found.profiles),
+        "stateful": found.status.stateful,
+        "description": found.container.description,
+        "created_at": _format_time(found.container.created_at),
+        "last_used_at": _format_time(found.status.last_used_at),
+        "expanded_config": dict(found.config),
+        "expanded_devices": _copy_devices(found.devices),
+    }
+
+
+def _container(found: Expanded, location: str) -> dict[str, Any]:
+    state = {"status": "Stopped", "status_code": 102, "location": location, "type": "container"}
+    return {"name": found.name, **_common_fields(found), **state}
+
+
+def _snapshot(view: View, container: str, snapshot: Snapshot) -> dict[str, Any]:
+    fields = _common_fields(snapshot_db.as_container(view, container, snapshot))
+    return {"name": snapshot.name, "expires_at": _format_time(snapshot.expires_at or ZERO_TIME), **fields}
+
+
+def _pool(pool: Pool) -> dict[str, Any]:
+    return {
+        "config": dict(pool.config),
+        "description": pool.description,
+        "name": pool.name,
+        "driver": pool.driver,
+        "used_by": [],
+        "status": "Created",
+    }
+
+
+def _volume(name: str, location: str) -> dict[str, Any]:
+    fields = {"config": {}, "description": "", "name": name, "type": "container", "used_by": []}
+    return fields | {"location": location, "content_type": "filesystem"}
+
+
+def _copy_devices(devices: Devices) -> Devices:
+    """Deep-copy a device map, because YAML would write an object that occurs twice as an alias."""
+    return {name: dict(device) for name, device in devices.items()}
+
+
+def _format_time(seconds: float) -> str:
+    # strftime does not zero-pad the year.
+    return to_datetime(seconds).isoformat(timespec="microseconds").replace("+00:00", "Z")

@@ -1,0 +1,283 @@
+"""Import containers from uploaded backup tarballs (API extension `container_backup`).
+
+An import never replaces an existing container, which LXD 3.3 did by mistake.
+"""
+
+import re
+import uuid
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.storage import archive
+from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.backups import format as backup_format
+from lxdnode.node.instances.backups import import_policy, signing
+from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, Index
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import Devices, Snapshot, overlay
+from lxdnode.node.instances.source import BackupSource
+from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.migration.messages import MAX_SNAPSHOTS, Subvolume
+from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.profiles.records import KIND, PROFILES
+from lxdnode.node.state import Node
+from lxdnode.node.storage.optimized_transfer import BACKEND
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.snapshots_db import check_name
+from lxdnode.node.store.tables import View
+from lxdnode.node.timeutil import expiry_seconds
+
+_BLOCK = 1 << 20
+_POWER_KEY = "volatile.last_state.power"
+_HWADDR_KEY = re.compile(r"volatile\..+\.hwaddr")
+
+
+@dataclass(frozen=True)
+class Tarball:
+    """An uploaded backup tarball on this member, with its parsed index. Call `discard` to remove it."""
+
+    path: Path
+    index: Index
+
+    def discard(self) -> None:
+        """Remove the tarball and its decompressed copy."""
+        self.path.unlink(missing_ok=True)
+        self.decompressed_path.unlink(missing_ok=True)
+
+    @property
+    def decompressed_path(self) -> Path:
+        """Path of the decompressed copy that exists while the tarball is being unpacked."""
+        return self.path.with_name(f"{self.path.name}.plain")
+
+
+async def receive(directory: Path, chunks: AsyncIterator[bytes]) -> Tarball:
+    """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
+
+    Raises:
+        Invalid: The upload is not a container backup.
+    """
+    await trio.Path(directory).mkdir(mode=0o700, exist_ok=True)
+    path = directory / f".import-{uuid.uuid4()}"
+    try:
+        await _write(path, chunks)
+        text = await archive.read(path, archive.INDEX)
+        if text is None:
+            raise Invalid("Backup is missing index.yaml")
+        return Tarball(path, await trio.to_thread.run_sync(backup_format.read_index, text))
+    except DriverError as error:
+        path.unlink(missing_ok=True)
+        raise Invalid(str(error)) from None
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+
+
+async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
+    block = bytearray()
+    try:
+        async with await trio.open_file(path, "wb") as file:
+            async for chunk in chunks:
+                block += chunk
+                if len(block) >= _BLOCK:
+                    await file.write(block)
+                    block.clear()
+            await file.write(block)
+    except OSError as error:
+        raise NodeError(f"Failed to store the uploaded backup in {path.parent}: {error.strerror}") from error
+
+
+@dataclass(frozen=True)
+class ImportOptions:
+    """Options of a backup import.
+
+    Attributes:
+        name: Name of the new container, or "" to use the name in the backup.
+        pool: Target storage pool, or "" to use the pool in the backup.
+        trusted: Allow configuration that grants privileges on this host.
+    """
+
+    name: str = ""
+    pool: str = ""
+    trusted: bool = False
+
+
+async def restore(
+    node: Node, containers: Lifecycle, tarball: Tarball, operation: str, requestor: str, options: ImportOptions
+) -> None:
+    """Create a stopped container and its snapshots from a backup tarball, then remove the tarball.
+
+    Raises:
+        NodeError: The import failed. Messages match LXD's.
+    """
+    try:
+        view, index = node.store.view(), tarball.index
+        inner = await _read_nested_subvolumes(tarball) if index.optimized else ()
+        saved, snapshots = await _read_metadata(tarball)
+        with interruptible():
+            plain = await archive.decompress(tarball.path, tarball.decompressed_path)
+        if not options.trusted:
+            await _check_privileges(view, index, [saved, *snapshots], plain)
+        pool = _choose_pool(view, index.pool)
+        container = spec_from_backup(index.name, saved, pool if pool != index.pool else "")
+        if options.name and options.name != index.name:
+            container = _with_new_name(container, options.name)
+        if options.pool:
+            container = replace(
+                container, devices=_override_root_pool(view, container, view.get_by_name(POOLS, options.pool)[1].name)
+            )
+        records = tuple(snapshot_from_backup(view, one) for one in snapshots)
+        origin = BackupSource(
+            path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
+        )
+        await containers.create(str(uuid.uuid4()), container, origin, operation, requestor)
+    finally:
+        tarball.discard()
+
+
+async def _check_privileges(view: View, index: Index, saved: list[BackupInstance], plain: Path) -> None:
+    """Refuse a backup that grants privileges on the host, unless it is an unmodified export of this cluster."""
+    try:
+        import_policy.check_backup(view, index, saved)
+    except NodeError:  # Only now is it worth reading the whole file to verify the signature.
+        key = signing.get_key(view)
+        if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):
+            raise
+
+
+async def _read_nested_subvolumes(tarball: Tarball) -> tuple[Subvolume, ...]:
+    """Return the nested subvolumes of an optimized backup.
+
+    Raises:
+        NodeError: The backup was made by a storage driver whose send streams are not supported.
+    """
+    if tarball.index.backend not in (BACKEND, Zfs.name):
+        raise NodeError(
+            f'The backup of {tarball.index.name} is optimized for storage driver "{tarball.index.backend}", '
+            "which is not supported for import. Export the container again without --optimized-storage"
+        )
+    text = await archive.read(tarball.path, archive.HEADER) or b""
+    return await trio.to_thread.run_sync(backup_format.read_subvolumes, text)
+
+
+async def _read_metadata(tarball: Tarball) -> tuple[BackupInstance, list[BackupInstance]]:
+    """Return the container and snapshot entries of a backup tarball.
+
+    Raises:
+        Invalid: The backup metadata is missing or invalid.
+    """
+    description = tarball.index.config
+    if description is None:
+        text = await archive.read(tarball.path, archive.BACKUP_YAML)
+        if text is None:
+            raise Invalid("Backup is missing backup.yaml")
+        description = await trio.to_thread.run_sync(backup_format.read_backup_config, text)
+    saved = description.container or description.instance
+    if saved is None:
+        raise Invalid("Backup does not contain a container")
+    return saved, _listed_snapshots(tarball.index, description)
+
+
+def _listed_snapshots(index: Index, description: BackupConfig) -> list[BackupInstance]:
+    """Return the snapshots that the backup's index lists. A container-only backup lists none."""
+    if len(index.snapshots) > MAX_SNAPSHOTS:
+        raise Invalid(f"Backup has {len(index.snapshots)} snapshots, at most {MAX_SNAPSHOTS} are imported")
+    # Otherwise a large snapshot could be processed thousands of times.
+    if len(set(index.snapshots)) < len(index.snapshots):
+        raise Invalid("Backup index lists the same snapshot twice")
+    known = {one.name.rpartition("/")[2]: one for one in description.snapshots}
+    for name in index.snapshots:
+        check_name(name)
+        if name not in known:
+            raise Invalid(f"Backup has no metadata for snapshot {name}")
+    return [known[name] for name in index.snapshots]
+
+
+def _choose_pool(view: View, wanted: str) -> str:
+    """Return the pool named in the backup if it exists, otherwise the pool of the default profile's root disk.
+
+    Raises:
+        NotFound: Neither exists.
+    """
+    try:
+        return view.get_by_name(POOLS, wanted)[1].name
+    except NotFound:
+        devices = view.get_by_name(PROFILES, "default")[1].devices
+        roots = {name: device for name, device in devices.items() if is_root(device)}
+        if not roots:
+            raise
+        return root_disk(roots)[1]["pool"]
+
+
+def spec_from_backup(name: str, saved: BackupInstance, pool: str) -> instance_db.ContainerSpec:
+    """Build a container creation request from a backup entry, dropping the recorded power state.
+
+    Args:
+        pool: Pool for the root disk, or "" to keep the original one.
+    """
+    return instance_db.ContainerSpec(
+        name=name,
+        architecture=saved.architecture,
+        description=saved.description,
+        ephemeral=saved.ephemeral,
+        config={key: value for key, value in saved.config.items() if key != _POWER_KEY},
+        devices=_set_root_pool(saved.devices, pool),
+        profiles=saved.profiles,
+        trigger=saved.config.get("volatile.apply_template", ""),
+        created_at=saved.created_at.timestamp(),
+        source_config=(saved.config, saved.devices),
+    )
+
+
+def _with_new_name(container: instance_db.ContainerSpec, name: str) -> instance_db.ContainerSpec:
+    """Return the request with a new name and no volatile MAC addresses, since the original may still exist."""
+    config = {key: value for key, value in container.config.items() if not _HWADDR_KEY.fullmatch(key)}
+    return replace(container, name=name, config=config)
+
+
+def _override_root_pool(view: View, container: instance_db.ContainerSpec, pool: str) -> Devices:
+    """Return a container's devices with the root disk on `pool`, overriding a root disk from a profile.
+
+    Raises:
+        NodeError: The container has no root disk.
+    """
+    profiles = [profile for _, profile in find_profiles_for_create(view, list(container.profiles or ()))]
+    try:
+        name, root = root_disk(overlay(profiles, {}, container.devices)[1])
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+    return {name: dict(device) for name, device in container.devices.items()} | {name: {**root, "pool": pool}}
+
+
+def _set_root_pool(devices: Devices, pool: str) -> Devices:
+    if not pool:
+        return devices
+    return {name: device | {"pool": pool} if is_root(device) else device for name, device in devices.items()}
+
+
+def snapshot_from_backup(view: View, saved: BackupInstance) -> Snapshot:
+    """Build a snapshot record from a backup entry.
+
+    Profiles that do not exist here are dropped, and an unsupported architecture is replaced by the host's.
+    """
+    ids, known = (view.find(KIND, name) for name in saved.profiles), host_architectures()
+    return Snapshot(
+        name=saved.name.rpartition("/")[2],
+        architecture=saved.architecture if saved.architecture in known else known[0],
+        description=saved.description,
+        ephemeral=saved.ephemeral,
+        config=saved.config,
+        devices=saved.devices,
+        profiles=[id for id in ids if id is not None],
+        created_at=saved.created_at.timestamp(),
+        last_used_at=saved.last_used_at.timestamp(),
+        expires_at=expiry_seconds(saved.expires_at),
+    )

@@ -1,0 +1,179 @@
+"""Create, rename and delete backups of this member's containers (API extension `container_backup`).
+
+Backup files are stored in `backups/` on this member only. They are named by record ID, so a rename does not touch them.
+Leftovers from a daemon crash are cleaned up at startup. This module does not delete expired backups.
+"""
+
+import uuid
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import archive, fsutil
+from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.backups import format as backup_format
+from lxdnode.node.instances.backups import signing
+from lxdnode.node.instances.backups.files import backup_path
+from lxdnode.node.instances.intents import readable
+from lxdnode.node.instances.records import Backup, Expanded, Snapshot, expand
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.members.db import name_of
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import Tx
+
+_STAGING_PREFIX = ".stage-"
+
+
+class Backups:
+    """Manager for the container backups on this member.
+
+    Methods take container and backup IDs. They raise NodeError with LXD's messages, or DriverError if a host operation
+    fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
+        self._node = node
+        self._storage = storage
+        self._runner = runner
+        self._leftover_files = list(self.directory.glob(".*"))
+        """Temporary files left by a previous daemon process. Listed now because new uploads can arrive before cleanup.
+        """
+
+    @property
+    def directory(self) -> Path:
+        """Directory that holds the backup files."""
+        return self._node.directory / "backups"
+
+    def path(self, id: str) -> Path:
+        """Return the path of a backup's tarball."""
+        return backup_path(self._node.directory, id)
+
+    async def create(self, container: str, backup: Backup, requestor: str, compressor: str = "") -> None:
+        """Create a backup of a container.
+
+        A running container is first copied, frozen for the last part of the copy, and keeps running while the copy is
+        packed. A stopped container cannot be started during the backup.
+
+        Args:
+            compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
+        """
+        compressor = compressor or self._node.settings.get("backups.compression_algorithm")
+        await self._node.wait_until_ready()
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        id = str(uuid.uuid4())
+        stage = self.directory / f"{_STAGING_PREFIX}{id}"
+        await self._transact(requestor, "create", lambda tx: backup_db.reserve(tx, container, id, backup))
+        async with AsyncExitStack() as stack, Rollback() as undo:
+            # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
+            stack.enter_context(self._node.locks.pin(container, "backup"))
+            undo.add("delete the backup record", self._delete_record, container, id)
+            undo.add("remove the backup file", self.path(id).unlink, True)
+            undo.add("remove the staging copy", fsutil.remove, stage)
+            pack = self._pack_optimized if self._is_optimized(container, backup) else self._pack_files
+            with interruptible():
+                await pack(container, id, stage, backup.container_only, compressor)
+            await fsutil.remove(stage)
+            point_of_no_return()
+            await self._transact(requestor, "create", lambda tx: backup_db.mark_created(tx, container, id), undo)
+
+    def _is_optimized(self, container: str, backup: Backup) -> bool:
+        """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup."""
+        pool = expand(self._node.store.view(), container).container.pool
+        return backup.optimized_storage and self._storage.streams.supports_backup(pool)
+
+    async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
+        async with self._node.locks.hold(container, "backup"):
+            readable(self._node, container)
+            found, live = expand(self._node.store.view(), container), self._runner.live(container)
+            volume = self._storage.container_path(found.container.pool, found.name)
+            if live:
+                await trio.Path(stage).mkdir(mode=0o700)
+                await fsutil.copy_into_empty(volume, stage, still=freezer_for(live))
+            else:
+                await self._pack(id, found, volume, container_only, compressor)
+        if live:
+            await self._pack(id, found, stage, container_only, compressor)
+
+    async def _pack(self, id: str, found: Expanded, volume: Path, container_only: bool, compressor: str) -> None:
+        snapshots = self._snapshots(found, container_only)
+        index, description = await self._render_metadata(found, snapshots)
+        texts = {archive.INDEX: index, archive.BACKUP_YAML: description}
+        names = [one.name for one in snapshots]
+        async with self._storage.snapshots.mounted(found.container.pool, found.name, names) as paths:
+            await archive.pack(self.path(id), volume, paths, texts, compressor, await self._signing_key())
+
+    async def _pack_optimized(
+        self, container: str, id: str, stage: Path, container_only: bool, compressor: str
+    ) -> None:
+        async with AsyncExitStack() as stack:
+            async with self._node.locks.hold(container, "backup"):
+                readable(self._node, container)
+                found, live = expand(self._node.store.view(), container), self._runner.live(container)
+                snapshots = self._snapshots(found, container_only)
+                index, description = await self._render_metadata(found, snapshots, optimized=True)
+                pool, names = found.container.pool, [one.name for one in snapshots]
+                saving = self._storage.streams.saving(pool, found.name, names, freezer_for(live), description)
+                save = await stack.enter_async_context(saving)
+            await trio.Path(stage / archive.SNAPSHOTS).mkdir(mode=0o700, parents=True)
+            saved = await save(stage)
+        texts = {archive.INDEX: index}
+        if self._storage.driver(pool).capabilities.subvolumes:
+            texts[archive.HEADER] = backup_format.write_header(saved)
+        targets = [archive.stream_path(one.snapshot, one.path) for one in saved]
+        await archive.pack_streams(self.path(id), stage, targets, texts, compressor, await self._signing_key())
+
+    async def _signing_key(self) -> bytes:
+        store, member = self._node.store, f"member:{self._node.member}"
+        if key := signing.get_key(store.view()):
+            return key
+        return await store.transact(signing.ensure_key, requestor=member, request="create backup signing key")
+
+    def _snapshots(self, found: Expanded, container_only: bool) -> list[Snapshot]:
+        view = self._node.store.view()
+        return [] if container_only else [one for _, one in snapshot_db.list_snapshots(view, found.id)]
+
+    async def _render_metadata(
+        self, found: Expanded, snapshots: list[Snapshot], *, optimized: bool = False
+    ) -> tuple[bytes, bytes]:
+        view = self._node.store.view()
+        pool, location = view.get_by_name(POOLS, found.container.pool)[1], name_of(view, self._node.member)
+        return await backup_format.write(view, found, snapshots, pool, location, optimized=optimized)
+
+    async def rename(self, container: str, id: str, new: str, requestor: str) -> None:
+        """Rename a backup."""
+        await self._transact(requestor, "rename", lambda tx: backup_db.rename(tx, container, id, new))
+
+    async def delete(self, container: str, id: str, requestor: str) -> None:
+        """Delete a backup's file and database record."""
+        await self._transact(requestor, "delete", lambda tx: backup_db.mark_deleting(tx, container, id))
+        self.path(id).unlink(missing_ok=True)
+        await self._delete_record(container, id)
+
+    async def recover(self) -> None:
+        """Clean up backups whose creation or deletion was interrupted by a daemon crash."""
+        for path in self._leftover_files:
+            with log_recovery_errors(path=str(path)):
+                await fsutil.remove(path)
+        for container, id in list(backup_db.unfinished(self._node.store.view(), self._node.member)):
+            with log_recovery_errors(backup=id):
+                self.path(id).unlink(missing_ok=True)
+                await self._delete_record(container, id)
+
+    async def _delete_record(self, container: str, id: str) -> None:
+        await self._node.delete_records(
+            lambda tx: backup_db.delete_record(tx, container, id), "delete record of backup"
+        )
+
+    async def _transact(
+        self, requestor: str, action: str, rule: Callable[[Tx], None], undo: Rollback | None = None
+    ) -> None:
+        await self._node.store.transact(rule, requestor=requestor, request=f"{action} backup", undo=undo, waits=True)

@@ -1,0 +1,25 @@
+"""The cluster's secret key for signing exported backups.
+
+A valid signature shows that this cluster wrote the backup, so its configuration needs no further trust.
+"""
+
+import secrets
+
+from lxdnode.node.settings.keys import BACKUP_SIGNING_KEY
+from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS, Setting
+from lxdnode.node.store.tables import Tx, View
+
+
+def get_key(view: View) -> bytes | None:
+    """Return the backup signing key, or None if the cluster has never created a backup."""
+    found = view.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP)
+    return bytes.fromhex(found.value) if found else None
+
+
+def ensure_key(tx: Tx) -> bytes:
+    """Return the backup signing key, creating it in this transaction if necessary."""
+    key = get_key(tx)
+    if key is None:
+        key = secrets.token_bytes(32)
+        tx.put(SETTINGS, BACKUP_SIGNING_KEY, Setting(value=key.hex()), SECRET_GROUP)
+    return key

@@ -1,0 +1,74 @@
+"""The instance ID that tells cloud-init whether a container has booted with its current configuration before.
+
+cloud-init runs its first-boot steps again whenever the ID changes. As in LXD 5.0.2, a container gets a new ID when it
+is created, copied or renamed, and when its cloud-init keys or the names of its network interfaces change."""
+
+import uuid
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from lxdnode.node.instances.records import STATUS, Expanded, expand, overlay
+from lxdnode.node.profiles.db import containers_using
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.store.tables import Tx, View
+
+INSTANCE_ID = "volatile.cloud-init.instance-id"
+BATCH = 100
+"""Maximum number of containers that get a new instance ID per transaction, since transaction size is limited."""
+_KEYS = tuple(
+    f"{prefix}.{name}" for prefix in ("cloud-init", "user") for name in ("network-config", "user-data", "vendor-data")
+)
+
+Devices = Mapping[str, Mapping[str, str]]
+
+
+def new_id() -> dict[str, str]:
+    """Return the volatile key with a new cloud-init instance ID."""
+    return {INSTANCE_ID: str(uuid.uuid4())}
+
+
+def instance_id(container: Expanded) -> str:
+    """Return a container's cloud-init instance ID.
+
+    Containers created before the key existed use their name, so that cloud-init does not run again.
+    """
+    return container.config.get(INSTANCE_ID) or container.name
+
+
+def differs(container: Expanded, config: Mapping[str, str], devices: Devices) -> bool:
+    """Return whether cloud-init would act differently on another expanded configuration of a container."""
+    if any(container.config.get(key) != config.get(key) for key in _KEYS):
+        return True
+    return _interface_names(container, container.devices) != _interface_names(container, devices)
+
+
+def _interface_names(container: Expanded, devices: Devices) -> set[str]:
+    return {
+        device.get("name") or container.status.volatile.get(f"volatile.{name}.name") or name
+        for name, device in devices.items()
+        if device.get("type") == "nic"
+    }
+
+
+def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[str]:
+    """Return the IDs of the containers that need a new instance ID after a profile was changed.
+
+    Args:
+        view: The database with the changed profile.
+        previous: The profile before the change.
+    """
+    affected = []
+    for id, container in containers_using(view, profile_id):
+        profiles = (previous if one == profile_id else view.get(PROFILES, one) for one in container.profiles)
+        before = overlay([one for one in profiles if one is not None], container.config, container.devices)
+        if differs(expand(view, id), *before):
+            affected.append(id)
+    return affected
+
+
+def renew(tx: Tx, ids: Iterable[str]) -> None:
+    """Give containers a new instance ID. Containers that no longer exist are skipped."""
+    for id in ids:
+        if (status := tx.get(STATUS, id)) is not None:
+            tx.put(STATUS, id, msgspec.structs.replace(status, volatile=status.volatile | new_id()))

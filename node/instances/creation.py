@@ -1,0 +1,335 @@
+"""Resolve a container creation request into a target member, a source and a configuration.
+
+This module validates the request with LXD's error messages and works out what the container inherits from its source.
+It does not create the container or forward the request.
+"""
+
+import secrets
+import uuid
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol, TypedDict
+
+from lxdnode.drivers.images.architectures import canonical
+from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.downloads import Downloads
+from lxdnode.node.images.records import IMAGES, Remote
+from lxdnode.node.instances import db, instance_types, validation, volatile
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Expanded, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.source import (
+    ContainerSource,
+    CopySource,
+    ImageSource,
+    RemoteCopySource,
+    RemoteImageSource,
+    SnapshotSource,
+)
+from lxdnode.node.members import db as member_db
+from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+
+_NO_IMAGE = "Must specify one of alias, fingerprint or properties for init from image"
+_COPIED_VOLATILE = ("volatile.base_image", "volatile.last_state.idmap")
+_ATTEMPTS = 100
+_ADJECTIVES = """
+able amber apt bold brave brief bright brisk calm clear clever cosmic crisp daring deep eager early easy equal
+even fair fast fine firm fit fond free fresh full gentle glad golden grand great happy hardy honest humble
+ideal just keen kind large light lively loyal lucid lucky mellow merry mighty modest neat new nice noble open
+patient plain polite prime proper proud pure quick quiet rapid ready rich robust safe sharp simple smart
+smooth snug sound steady still strong sturdy sunny super sure swift tidy trim true upbeat valid vital vivid
+warm whole wise witty young
+"""
+_ANIMALS = """
+ant badger bat bear beaver bee bison boar buck camel carp cat cheetah civet clam cobra cod condor coral cow
+crab crane cricket crow deer dingo dog dolphin donkey dove dragon duck eagle eel egret elk emu falcon ferret
+finch fish fox frog gecko gibbon goat goose gopher grouse gull hare hawk hen heron hippo horse hound husky
+ibex ibis jackal jaguar jay kite kiwi koala lark lemur leopard lion lizard llama lynx magpie marlin marmot
+mink mole moose moth mouse mule newt otter owl ox panda parrot pig pike pony puma quail rabbit ram rat raven
+robin seal shark sheep shrew skunk sloth snail snipe sparrow squid stag stork swan tapir tiger toad trout tuna
+turtle viper walrus wasp weasel whale wolf wombat worm wren yak zebra
+"""
+
+
+class CreateRequestSource(Protocol):
+    """The `source` field of a container creation request."""
+
+    type: str
+    mode: str
+    alias: str
+    fingerprint: str
+    properties: dict[str, str]
+    server: str
+    protocol: str
+    certificate: str
+    secret: str
+    source: str
+    container_only: bool
+    instance_only: bool
+    base_image: str
+
+
+class CreateRequest(Protocol):
+    """A container creation request.
+
+    Attributes:
+        instance_type: Size preset, such as `c2-m4`.
+        profiles: Profile names, or None for the default.
+    """
+
+    name: str
+    architecture: str
+    config: dict[str, str]
+    devices: dict[str, dict[str, str]]
+    ephemeral: bool
+    profiles: list[str] | None
+    stateful: bool
+    description: str
+    instance_type: str
+
+    @property
+    def source(self) -> CreateRequestSource:
+        """Source from which the container is created."""
+
+
+def member_for(view: View, node: Node, request: CreateRequest, target: str, forwarded: bool) -> int:
+    """Return the ID of the member that should create the container.
+
+    A copy is created on its source's member unless `target` is given.
+
+    Raises:
+        NodeError: The container cannot be created on any member.
+    """
+    validation.reject_snapshot_name(request.name)
+    validation.check_any_pool_exists(view)
+    if request.source.type == "copy" and not target and not forwarded:
+        return _source_member(view, request.source)
+    return choose_member(view, node, target, forwarded)
+
+
+def choose_member(view: View, node: Node, target: str, forwarded: bool) -> int:
+    """Return the ID of the member on which to place a new container.
+
+    This is `target` if given, or this member if the request was forwarded to it. Otherwise it is the member with the
+    fewest containers and snapshots, including pending ones. Currently reachable members are preferred over those that
+    merely count as online.
+
+    Raises:
+        NodeError: The target member does not exist.
+    """
+    if target:
+        return member_db.resolve_target(view, target)
+    if forwarded:
+        return node.member
+    online = {member.number for member in node.members.online()} or {node.member}
+    candidates = online & node.members.reachable() or online
+    if len(candidates) == 1:
+        return min(candidates)
+    counts = Counter(container.member for _, container in view.all(CONTAINERS))
+    for id in view.state.groups(SNAPSHOTS.name):
+        if container := view.get(CONTAINERS, id):
+            counts[container.member] += len(view.raw_records(SNAPSHOTS.name, id))
+    return min(candidates, key=lambda number: (counts[number], number))
+
+
+def resolve_request(view: View, node: Node, request: CreateRequest) -> tuple[db.ContainerSpec, ContainerSource]:
+    """Resolve a creation request into the new container's specification and its source.
+
+    Raises:
+        NodeError: The request is invalid. Messages match LXD's.
+    """
+    _check_stateful_copy(request)
+    origin = _find_origin(view, node, request.source)
+    size = instance_types.limits(request.instance_type) if request.instance_type else {}
+    wanted = db.ContainerSpec(
+        name=request.name or generate_name(lambda name: view.find(KIND, name) is not None),
+        architecture=origin.architecture or _architecture(request.architecture),
+        description=request.description,
+        ephemeral=request.ephemeral,
+        config=origin.config | size | volatile.without_disk_idmap(request.config),
+        devices=origin.devices | request.devices,
+        profiles=origin.profiles if request.profiles is None else request.profiles,
+        volume=origin.volume,
+        trigger=origin.trigger,
+        source_config=(request.config, request.devices)
+        if request.source.type == "migration"
+        else (origin.config, origin.devices),
+    )
+    return wanted, origin
+
+
+async def create(
+    node: Node,
+    containers: Lifecycle,
+    downloads: Downloads,
+    wanted: db.ContainerSpec,
+    origin: ContainerSource,
+    operation: Operation,
+    requestor: str,
+) -> str:
+    """Create a container, first downloading its image if necessary, and return its ID."""
+    if isinstance(origin, RemoteImageSource):
+        with interruptible():
+            report = operation.progress("download_progress")
+            fingerprint = await downloads.for_container(origin.source, requestor, report, secret=origin.secret)
+        origin = _local_image_source(node.store.view(), fingerprint)
+        wanted = replace(wanted, architecture=origin.architecture, config={**origin.config, **wanted.config})
+    id = new_id()
+    await containers.create(id, wanted, origin, operation.id, requestor)
+    return id
+
+
+def _check_stateful_copy(request: CreateRequest) -> None:
+    """Raise Invalid if a stateful copy would have a different name than its source."""
+    copied = request.source.source
+    if request.source.type == "copy" and request.stateful and request.name != copied.partition("/")[0]:
+        raise Invalid(
+            f'Copying stateful containers requires that source "{copied}" and target "{request.name}" name be identical'
+        )
+
+
+def _architecture(name: str) -> str:
+    try:
+        return canonical(name) if name else ""
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+
+
+def _find_origin(view: View, node: Node, request: CreateRequestSource) -> ContainerSource:
+    """Resolve the `source` field of a creation request.
+
+    Raises:
+        Invalid: The source is malformed.
+        NotFound: The source image or container does not exist.
+        NotImplementedHere: The migration mode is not supported.
+    """
+    if request.type == "none":
+        return ContainerSource()
+    if request.type == "image":
+        return _image_source(view, request)
+    if request.type == "copy":
+        return _copy_source(view, node, request)
+    if request.type == "migration":
+        if request.mode not in ("pull", "push"):
+            raise NotImplementedHere(f"Mode '{request.mode}' not implemented")
+        base = {"volatile.base_image": request.base_image} if request.base_image else {}
+        return ContainerSource(config=base, trigger="")
+    raise Invalid(f"unknown source type {request.type}")
+
+
+def _image_source(view: View, request: CreateRequestSource) -> ContainerSource:
+    """Resolve an image source to a local or remote image."""
+    if not request.server:
+        return _local_image_source(view, _fingerprint(view, request))
+    if not (request.fingerprint or request.alias):
+        raise Invalid("Property match is only supported for local images" if request.properties else _NO_IMAGE)
+    return RemoteImageSource(source=Remote.from_request(request), secret=request.secret)
+
+
+def _local_image_source(view: View, fingerprint: str) -> ImageSource:
+    """Return the container source for a local image, given a fingerprint prefix.
+
+    Raises:
+        NotFound: No image matches.
+    """
+    fingerprint, image = image_db.find(view, fingerprint)
+    config = {f"image.{key}": value for key, value in image.properties.items() if key}
+    config |= {"volatile.base_image": fingerprint}
+    return ImageSource(fingerprint=fingerprint, architecture=image.architecture, config=config)
+
+
+def _fingerprint(view: View, request: CreateRequestSource) -> str:
+    """Select a local image by fingerprint, else by alias, else as the newest one with the requested properties."""
+    if request.fingerprint:
+        return request.fingerprint
+    if request.alias:
+        return image_db.find_alias(view, request.alias)[1].target
+    if not request.properties:
+        raise Invalid(_NO_IMAGE)
+    wanted = request.properties.items()
+    matching = [
+        (image.created_at, fingerprint)
+        for fingerprint, image in view.all(IMAGES)
+        if image.phase == "created" and wanted <= image.properties.items()
+    ]
+    if not matching:
+        raise Invalid("No matching image could be found")
+    return max(matching)[1]
+
+
+def _source_member(view: View, request: CreateRequestSource) -> int:
+    """Return the ID of the member that holds the source container of a copy.
+
+    Raises:
+        Invalid: No source is named.
+        NotFound: The source container does not exist.
+    """
+    return db.owner(view, _container_name(request))
+
+
+def _container_name(request: CreateRequestSource) -> str:
+    if not request.source:
+        raise Invalid("must specify a source container")
+    return request.source.partition("/")[0]
+
+
+def _copy_source(view: View, node: Node, request: CreateRequestSource) -> ContainerSource:
+    id = db.find(view, _container_name(request))
+    owner = expand(view, id)
+    _, is_snapshot, snapshot = request.source.partition("/")
+    found = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner
+    if owner.container.member != node.member:
+        return RemoteCopySource(**_inherited(found, request))
+    if is_snapshot:
+        return SnapshotSource(id=id, container=owner.container, snapshot=snapshot, **_inherited(found, request))
+    snapshots = (
+        ()
+        if request.container_only or request.instance_only
+        else tuple(one for _, one in snapshot_db.list_snapshots(view, id))
+    )
+    return CopySource(id=id, container=owner.container, snapshots=snapshots, **_inherited(found, request))
+
+
+class _Inherited(TypedDict):
+    architecture: str
+    config: dict[str, str]
+    devices: dict[str, dict[str, str]]
+    profiles: list[str]
+    volume: dict[str, str]
+    trigger: str
+    resources: tuple[str, ...]
+
+
+def _inherited(found: Expanded, request: CreateRequestSource) -> _Inherited:
+    return {
+        "architecture": found.container.architecture,
+        "config": {key: value for key, value in found.local.items() if _is_copied(key)},
+        "devices": found.container.devices,
+        "profiles": found.profiles,
+        "volume": found.container.volume,
+        "trigger": "copy",
+        "resources": (request.source,),
+    }
+
+
+def _is_copied(key: str) -> bool:
+    return not key.startswith("volatile.") or key in _COPIED_VOLATILE
+
+
+def generate_name(is_taken: Callable[[str], bool]) -> str:
+    """Generate an unused two-word container name."""
+    for _ in range(_ATTEMPTS):
+        name = f"{secrets.choice(_ADJECTIVES.split())}-{secrets.choice(_ANIMALS.split())}"
+        if not is_taken(name):
+            return name
+    raise NodeError(f"couldn't generate a new unique name after {_ATTEMPTS} tries")
+
+
+def new_id() -> str:
+    """Generate the ID for a new container."""
+    return str(uuid.uuid4())

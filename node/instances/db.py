@@ -1,0 +1,452 @@
+"""Queries and transaction functions for container records, including their names, references and claims.
+
+Nothing here touches the host. Error messages match LXD's, and an operation reports a NodeError in its `err` field.
+"""
+
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import msgspec
+
+from lxdnode.drivers.config import is_true, without_empty
+from lxdnode.drivers.devices.nic.device import expand_network
+from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.drivers.storage.keys import known_volume_keys
+from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.instances import allocations, cloud_init, name_reservations, unsupported_keys, validation, volatile
+from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    FROZEN,
+    KIND,
+    RUNNING,
+    STATUS,
+    STOPPED,
+    Container,
+    Expanded,
+    Snapshot,
+    Status,
+    check_created,
+    expand,
+    overlay,
+)
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.networks import db as network_db
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import Tx, View
+
+DEFAULT_PROFILES = ("default",)
+_NOTHING: Mapping[str, str] = MappingProxyType({})
+RENAME_RUNNING_ERROR = "Renaming of running container not allowed"
+
+
+@dataclass(frozen=True)
+class Host:
+    """Properties of a container's host that transaction functions need.
+
+    Attributes:
+        member: ID of the cluster member.
+        incarnation: Incarnation number of its daemon.
+        range: Subordinate UID/GID range available to containers.
+        pools: Directory in which the storage pools are mounted.
+    """
+
+    member: int
+    incarnation: int
+    range: Range | None
+    pools: Path | None = None
+
+
+@dataclass(frozen=True)
+class ContainerSpec:
+    """Specification of a container to create.
+
+    Attributes:
+        profiles: Profile names, or None for the default profile.
+        volume: Root volume configuration. Keys that the pool's driver does not support are dropped.
+        trigger: Template trigger for the first start, or "" for none.
+        created_at: Unix timestamp, or None for now.
+        source_config: Configuration and devices of the source container. Unsupported keys in it, such as those of a
+            newer server, are preserved.
+    """
+
+    name: str
+    architecture: str = ""
+    description: str = ""
+    ephemeral: bool = False
+    config: Mapping[str, str] = field(default_factory=dict)
+    devices: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    profiles: list[str] | None = None
+    volume: Mapping[str, str] = field(default_factory=dict)
+    trigger: str = "create"
+    created_at: float | None = None
+    source_config: validation.LocalConfig = validation.EMPTY_LOCAL_CONFIG
+
+
+def url(name: str) -> str:
+    """Return the API URL of a container."""
+    return f"/1.0/containers/{name}"
+
+
+def find(view: View, name: str) -> str:
+    """Return the ID of the container with this name.
+
+    Raises:
+        NotFound: There is no such container.
+    """
+    return view.get_by_name(CONTAINERS, name)[0]
+
+
+def owner(view: View, name: str) -> int:
+    """Return the ID of the cluster member that holds the named container.
+
+    Raises:
+        NotFound: There is no such container.
+    """
+    return view.get_by_name(CONTAINERS, name)[1].member
+
+
+def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) -> Container:
+    """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
+    validation.check_name(wanted.name)
+    if tx.find(KIND, wanted.name) is not None:
+        raise NodeError(f"Container '{wanted.name}' already exists")
+    name_reservations.check_free(tx, wanted.name)
+    asked = DEFAULT_PROFILES if wanted.profiles is None else wanted.profiles
+    profiles = validation.find_profiles_for_create(tx, list(asked))
+    architecture = wanted.architecture or host_architectures()[0]
+    if architecture not in host_architectures():
+        raise NodeError("Requested architecture isn't supported by this host")
+    own, volatile_keys = volatile.split(without_empty(wanted.config))
+    local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
+    config, devices = validation.validate_and_expand(
+        tx, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools
+    )
+    volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
+    volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
+    volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
+    pool = validation.root_disk_pool(devices)
+    container = Container(
+        name=wanted.name,
+        member=host.member,
+        phase="pending",
+        operation=operation,
+        incarnation=host.incarnation,
+        architecture=architecture,
+        description=wanted.description,
+        ephemeral=wanted.ephemeral,
+        config=own,
+        devices=local,
+        profiles=[profile_id for profile_id, _ in profiles],
+        pool=pool,
+        volume=known_volume_keys(tx.get_by_name(POOLS, pool)[1].driver, wanted.volume) if wanted.volume else {},
+        created_at=time.time() if wanted.created_at is None else wanted.created_at,
+    )
+    tx.register_name(KIND, wanted.name, id)
+    tx.put(CONTAINERS, id, container)
+    tx.put(STATUS, id, Status(volatile=volatile_keys))
+    _update_references(tx, id, set(), _references(tx, container))
+    return container
+
+
+def mark_created(tx: Tx, id: str, snapshots: Iterable[Snapshot] = (), volatile: Mapping[str, str] = _NOTHING) -> None:
+    """Mark a pending container as created, and add the snapshots and `volatile.*` keys from its source.
+
+    Raises:
+        NotFound: Another member has aborted the creation.
+    """
+    container = _get(tx, id)
+    if container.phase != "pending":
+        raise NotFound(f"Creation of container '{container.name}' was aborted")
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="created", operation="", incarnation=0))
+    if volatile:
+        _update_volatile(tx, id, volatile)
+    tx.event("container-created", url(container.name))
+    for snapshot in snapshots:
+        snapshot_db.add(tx, id, snapshot)
+
+
+def update(
+    tx: Tx,
+    id: str,
+    host: Host,
+    *,
+    config: Mapping[str, str],
+    devices: Mapping[str, Mapping[str, str]],
+    profiles: list[str],
+    is_restored: bool = False,
+    **fields: Any,
+) -> None:
+    """Validate and store a new configuration for a container.
+
+    Args:
+        is_restored: The container had this configuration before, so the checks on new settings are skipped.
+        **fields: New values for `description`, `ephemeral` and `architecture`.
+    """
+    old = expand(tx, id)
+    check_created(old.container)
+    found = validation.find_profiles_for_update(tx, profiles)
+    validation.check_inherited_root_disk(old.container.devices, devices, [profile for _, profile in found])
+    own, volatile_keys = volatile.split(without_empty(config))
+    local = {name: without_empty(entry) for name, entry in devices.items()}
+    was = (own, local) if is_restored else (old.container.config, old.container.devices)
+    expanded, expanded_devices = validation.validate_and_expand(
+        tx, own, local, [profile for _, profile in found], was, host.pools
+    )
+    validation.check_root_disk(old.container, expanded_devices, local)
+    if not is_restored:
+        unsupported_keys.check_none_added(old, expanded, expanded_devices)
+        validation.check_addresses(tx, old.container.member, expanded_devices, old.devices)
+    volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
+    if cloud_init.differs(old, expanded, expanded_devices):
+        volatile_keys |= cloud_init.new_id()
+    if any(old.config.get(key) != expanded.get(key) for key in volatile.IDMAP_KEYS):
+        volatile.set_idmap(tx, id, old.container.member, host.range, expanded, volatile_keys)
+    changed = msgspec.structs.replace(
+        old.container,
+        config=own,
+        devices=local,
+        profiles=[profile_id for profile_id, _ in found],
+        **fields,
+    )
+    if changed == old.container and volatile_keys == old.status.volatile:
+        return
+    put(tx, id, old.container, changed)
+    if volatile_keys != old.status.volatile:
+        tx.put(STATUS, id, msgspec.structs.replace(old.status, volatile=volatile_keys))
+    tx.event("container-updated", url(old.name))
+
+
+def put(tx: Tx, id: str, old: Container, new: Container) -> None:
+    """Store a container record and update its references to profiles, pools and networks."""
+    tx.put(CONTAINERS, id, new)
+    _update_references(tx, id, _references(tx, old), _references(tx, new))
+
+
+def check_with_profiles(view: View, id: str, host: Host) -> None:
+    """Raise NodeError if a container is invalid together with the current version of its profiles."""
+    found = expand(view, id)
+    profiles = [profile for _, profile in validation.find_profiles_for_update(view, found.profiles)]
+    own, devices = found.container.config, found.container.devices
+    validation.validate_and_expand(view, own, devices, profiles, (own, devices), host.pools)
+
+
+def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
+    """Raise NodeError if an update adds an invalid `volatile.*` key. Existing keys from a newer server may stay."""
+    _, volatile_keys = volatile.split(config)
+    try:
+        CONTAINER_KEYS.validate({key: value for key, value in volatile_keys.items() if key not in old.status.volatile})
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+
+
+def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
+    """Roll back an update from `old` to `new` that could not be applied on the host.
+
+    Concurrent changes are kept: status reports, root volume keys and custom volume renames. A container that another
+    member has taken over is left unchanged.
+    """
+    now = expand(tx, old.id)
+    if now.container.member != host.member:
+        return
+    volatile_keys = _revert_changed_keys(old.status.volatile, new.status.volatile, now.status.volatile)
+    volatile.restore_claims(tx, old.id, host.member, host.range, old.config, volatile_keys, now.status.volatile)
+    fields = _revert_changed_keys(*(msgspec.structs.asdict(one.container) for one in (old, new, now)))
+    fields["devices"] = _revert_changed_keys(*(one.container.devices for one in (old, new, now)))
+    put(tx, old.id, now.container, _without_deleted_profiles(tx, Container(**fields)))
+    tx.put(STATUS, old.id, msgspec.structs.replace(now.status, volatile=volatile_keys))
+
+
+def _without_deleted_profiles(view: View, container: Container) -> Container:
+    """Return a container without references to profiles that have been deleted, making sure it keeps a root disk."""
+    left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
+    expanded = overlay(list(left.values()), {}, container.devices)[1]
+    devices = snapshot_db.with_root_pool(container.devices, expanded, container.pool)
+    return msgspec.structs.replace(container, profiles=list(left), devices=devices)
+
+
+def _revert_changed_keys(old: Mapping[str, Any], new: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `now` with the keys that differ between `old` and `new` reset to their `old` values."""
+    sources = {key: now if old.get(key) == new.get(key) else old for key in {**old, **now}}
+    return {key: source[key] for key, source in sources.items() if key in source}
+
+
+def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bool = False) -> None:
+    """Reset a container's records to a snapshot, given by ID. The caller restores the volume.
+
+    Args:
+        stateful: The snapshot's checkpoint is restored too.
+    """
+    record = snapshot_db.get(tx, id, snapshot)
+    found = snapshot_db.as_container(tx, id, record)
+    update(
+        tx,
+        id,
+        host,
+        config=found.local,
+        devices=record.devices,
+        profiles=found.profiles,
+        is_restored=True,
+        description=record.description,
+        ephemeral=record.ephemeral,
+        architecture=record.architecture,
+    )
+    volatile_keys = {"volume": found.container.volume, "volume_description": found.container.volume_description}
+    tx.put(CONTAINERS, id, msgspec.structs.replace(_get(tx, id), **volatile_keys))
+    # The on-disk ID map comes with the snapshot's files, and `update` never changes it.
+    disk_map = found.status.volatile.get("volatile.last_state.idmap", "[]")
+    set_disk_idmap(tx, id, disk_map)
+    transition(tx, id, STOPPED, stateful=stateful)
+    name = _get(tx, id).name
+    if not stateful:
+        tx.event("container-snapshot-restored", url(name), snapshot_name=name)
+
+
+def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
+    """Record the ID map by which a container's files are shifted on disk."""
+    _update_volatile(tx, id, {"volatile.last_state.idmap": disk_map})
+
+
+def _update_volatile(tx: Tx, id: str, volatile: Mapping[str, str]) -> None:
+    """Merge `volatile.*` keys into a container's status."""
+    status = tx.get(STATUS, id) or Status()
+    tx.put(STATUS, id, msgspec.structs.replace(status, volatile={**status.volatile, **volatile}))
+
+
+def rename(tx: Tx, id: str, new: str) -> None:
+    """Rename the records of a stopped container.
+
+    The next start applies the `rename` template trigger, unless another trigger is already pending.
+    """
+    validation.check_name(new, "Invalid container name")
+    container = _get(tx, id)
+    name_reservations.check_free(tx, new, id)
+    if is_running(tx, id):
+        raise NodeError(RENAME_RUNNING_ERROR)
+    tx.release_name(KIND, container.name)
+    name_reservations.release(tx, id)
+    tx.register_name(KIND, new, id)
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, name=new))
+    snapshot_db.rename_parent(tx, id, container.name, new)
+    if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
+        _update_volatile(tx, id, {"volatile.apply_template": "rename"})
+    cloud_init.renew(tx, [id])
+    tx.event("container-renamed", url(container.name), new_name=new)
+
+
+def mark_deleting(tx: Tx, id: str) -> None:
+    """Mark a container as being deleted, so that its data is removed even if the daemon crashes.
+
+    Raises:
+        NodeError: `security.protection.delete` is set.
+    """
+    found = expand(tx, id)
+    if is_true(found.config.get("security.protection.delete")):
+        raise NodeError("Container is protected")
+    tx.put(CONTAINERS, id, msgspec.structs.replace(found.container, phase="deleting"))
+
+
+def delete_records(tx: Tx, id: str) -> None:
+    """Delete all records of a container, if there are any, after its data was removed."""
+    container = tx.get(CONTAINERS, id)
+    if container is None:
+        return
+    snapshot_db.delete_all_records(tx, id)
+    backup_db.delete_all_records(tx, id)
+    status = tx.get(STATUS, id) or Status()
+    volatile.release(tx, id, status.volatile, container.member)
+    allocations.release(tx, id, status)
+    _update_references(tx, id, _references(tx, container), set())
+    tx.release_name(KIND, container.name)
+    name_reservations.release(tx, id)
+    tx.delete(CONTAINERS, id)
+    tx.delete(STATUS, id)
+    if container.phase == "deleting":
+        tx.event("container-deleted", url(container.name))
+
+
+def transition(
+    tx: Tx,
+    id: str,
+    state: str,
+    event: str = "",
+    *,
+    used_at: float | None = None,
+    stateful: bool | None = None,
+    **changed: str | None,
+) -> None:
+    """Record a container's state and emit the lifecycle event, if one is given.
+
+    Args:
+        stateful: Whether the stopped container has a checkpoint. None leaves this unchanged.
+        **changed: Volatile keys to set, with `__` in place of dots, as in `last_state__power`. None removes a key.
+    """
+    container, status = _get(tx, id), tx.get(STATUS, id) or Status()
+    keys = {f"volatile.{name.replace('__', '.')}": value for name, value in changed.items()}
+    volatile_keys = {key: value for key, value in (status.volatile | keys).items() if value is not None}
+    last_used_at = status.last_used_at if used_at is None else used_at
+    has_state = state == STOPPED and (status.stateful if stateful is None else stateful)
+    new = msgspec.structs.replace(
+        status, state=state, volatile=volatile_keys, last_used_at=last_used_at, stateful=has_state
+    )
+    if new != status:
+        tx.put(STATUS, id, new)
+    if event:
+        tx.event(event, url(container.name))
+
+
+def fill_volatile(tx: Tx, id: str, host: Host) -> None:
+    """Allocate the NIC names, MAC addresses and ID map that a container needs after its profiles have changed."""
+    found = expand(tx, id)
+    volatile_keys = volatile.fill(tx, id, found.status.volatile, found.devices)
+    if not volatile.is_idmap_current(host.range, found.config, volatile_keys):
+        volatile.set_idmap(tx, id, host.member, host.range, found.config, volatile_keys)
+    if volatile_keys != found.status.volatile:
+        tx.put(STATUS, id, msgspec.structs.replace(found.status, volatile=volatile_keys))
+
+
+def is_running(view: View, id: str) -> bool:
+    """Return whether a container is recorded as running or frozen."""
+    status = view.get(STATUS, id)
+    return status is not None and status.state in (RUNNING, FROZEN)
+
+
+def _get(tx: Tx, id: str) -> Container:
+    container = tx.get(CONTAINERS, id)
+    if container is None:
+        raise NotFound
+    return container
+
+
+def _references(view: View, container: Container) -> set[str]:
+    """Return references to a container's profiles, its root disk's pool and the networks of its local NICs."""
+    targets = {PROFILES.reference(id) for id in container.profiles}
+    if container.pool:
+        targets.add(POOLS.reference(view.get_by_name(POOLS, container.pool)[0]))
+    for device in container.devices.values():
+        if device.get("type") == "nic" and (
+            network := network_db.find_id(view, expand_network(device).get("parent", ""))
+        ):
+            targets.add(NETWORKS.reference(network))
+    return targets
+
+
+def _update_references(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
+    for target in sorted(new - old):
+        tx.add_reference(target, CONTAINERS.reference(id))
+    for target in sorted(old - new):
+        tx.remove_reference(target, CONTAINERS.reference(id))
+
+
+def check_stopped(found: Expanded) -> None:
+    """Raise Invalid if a container is not stopped."""
+    if found.status.state != STOPPED:
+        raise Invalid("container is running")

@@ -1,0 +1,157 @@
+"""Intent records for operations on container data.
+
+An intent record is a local file written before the work begins. After a crash, the next daemon process completes or
+rolls back the work that it describes. This module defines the formats. Recovery belongs to the module that does the
+work.
+"""
+
+from typing import Literal
+
+import msgspec
+
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances.records import CONTAINERS, Container, expand
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+
+VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkpoints", "snapshots", "moves"
+"""Kinds of intent records. Snapshot intents are keyed by snapshot ID, all others by container ID."""
+
+
+class VolumeIntent(msgspec.Struct):
+    """Intent to `create`, `resize` or `rename` a container's root volume.
+
+    Attributes:
+        new: New name, for a rename.
+        snapshots: Snapshots that are created together with the volume.
+    """
+
+    work: str
+    pool: str
+    name: str
+    new: str = ""
+    snapshots: tuple[str, ...] = ()
+
+
+class CheckpointIntent(msgspec.Struct):
+    """Intent record for a CRIU checkpoint that is being written.
+
+    Attributes:
+        ends: The checkpoint is completely on disk, and the container stops next.
+        folder: Temporary location of the checkpoint, if it is not in the container's volume.
+    """
+
+    ends: bool = False
+    folder: str = ""
+
+
+class SnapshotIntent(msgspec.Struct):
+    """Intent to rename or restore a snapshot, keyed by snapshot ID.
+
+    Attributes:
+        work: `start` means that a restore has completed or been rolled back, and only the restart remains.
+        names: Old and new name, for a rename.
+        runs: The container must be started again after the restore.
+        stateful: The container starts from the snapshot's checkpoint.
+    """
+
+    work: Literal["rename", "restore", "start"]
+    container: str
+    names: tuple[str, str] = ("", "")
+    runs: bool = False
+    stateful: bool = False
+
+
+class MoveIntent(msgspec.Struct):
+    """Intent record for a container move. The local data is deleted if the container ends up elsewhere.
+
+    Attributes:
+        side: Role of this member. With "take", the other member is offline and this one decides the outcome alone. With
+            "pool", the container stays on this member and moves from `pool` to `target`, and the unused copy is
+            deleted.
+        operation: ID of the move operation that brought the data.
+    """
+
+    side: Literal["send", "receive", "take", "pool"]
+    pool: str
+    name: str
+    snapshots: list[str]
+    backups: list[str] = []
+    target: str = ""
+    operation: str = ""
+
+
+def containers_with_intents(notes: LocalState) -> set[str]:
+    """Return the IDs of the containers that have intent records left by a previous daemon process."""
+    begun = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS) for id in notes.names(kind)}
+    return begun | {intent.container for _, intent in notes.all(SNAPSHOTS, SnapshotIntent)}
+
+
+def drop_taken_over_intents(notes: LocalState, view: View, member: int) -> None:
+    """Drop the intents of containers that another member took over while this one was offline.
+
+    Their volumes have changed since. Move and checkpoint intents are kept, because their data is on this host.
+    """
+    begun = [(kind, id, id) for kind in (VOLUMES, SHIFTS) for id in notes.names(kind)]
+    begun += [(SNAPSHOTS, id, intent.container) for id, intent in notes.all(SNAPSHOTS, SnapshotIntent)]
+    for kind, name, id in begun:
+        if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
+            notes.delete(kind, name, durably=True)
+
+
+def check_name_unused(notes: LocalState, id: str, pool: str, name: str) -> None:
+    """Check that no unfinished work on another container can still delete the volume with this name.
+
+    The name may already be free in the database. The caller must write its own intent record before it next awaits.
+
+    Raises:
+        NodeError: Another container's intent record uses the name.
+    """
+    for other in {*notes.names(VOLUMES), *notes.names(MOVES)}:
+        work, move = notes.get(VOLUMES, other, VolumeIntent), notes.get(MOVES, other, MoveIntent)
+        used = [(work.pool, work.name), (work.pool, work.new)] if work else []
+        used += [(move.pool, move.name), (move.target, move.name)] if move else []
+        if other != id and (pool, name) in used:
+            raise NodeError(f"Name '{name}' is in use by an unfinished operation on another container. Try again later")
+
+
+def check_no_pending_shift(notes: LocalState, id: str) -> None:
+    """Raise NodeError if a UID/GID shift of a container's files was interrupted.
+
+    The caller must hold the container's lock. Only the local intent record shows that file ownership differs from the
+    database, so a copy or another member would not know.
+    """
+    if id in notes.names(SHIFTS):
+        raise NodeError(
+            "A UID/GID shift of the container's files was interrupted. Start the container to complete it, "
+            "or restore a snapshot"
+        )
+
+
+def current(node: Node, id: str) -> Container:
+    """Return the record of a container after its lock was acquired. The previous holder may have changed it.
+
+    Raises:
+        NotFound: The container has been deleted.
+        NodeError: The container is on another member now.
+    """
+    container = expand(node.store.view(), id).container
+    if container.member != node.member:
+        raise NodeError(f"Container '{container.name}' has just moved to another member. Repeat the command")
+    return container
+
+
+def readable(node: Node, id: str) -> Container:
+    """Like `current`, for a caller that copies the container's files: also refuse an unfinished ID shift."""
+    check_no_pending_shift(node.local_state, id)
+    return current(node, id)
+
+
+def check_no_pending_intent(notes: LocalState, id: str) -> None:
+    """Raise Unavailable if a container has an interrupted operation, whose recovery requires quorum."""
+    if id in containers_with_intents(notes):
+        raise Unavailable(
+            "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
+            "cluster quorum. Start the other members before starting the container"
+        )

@@ -1,0 +1,499 @@
+"""Container lifecycle operations: create, update, rename, delete, start, stop and freeze.
+
+This module serializes the operations on each container and rolls them back on failure. It delegates processes to the
+runner, volumes to `RootVolumes`, and database writes to transaction functions.
+"""
+
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Any
+
+import structlog
+import trio
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.errors import NodeError
+from lxdnode.node.images.images import Images
+from lxdnode.node.instances import db, unsupported_keys
+from lxdnode.node.instances.intents import check_no_pending_intent
+from lxdnode.node.instances.moves.inflight import Transfers
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.instances.renames import Renames
+from lxdnode.node.instances.root_volume import RootVolumes, root_size
+from lxdnode.node.instances.running import preflight
+from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.snapshots import checkpoints
+from lxdnode.node.instances.snapshots.db import batched_deletions
+from lxdnode.node.instances.source import ContainerSource, ImageSource, MigrationSource
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.operations.cancellation import point_of_no_return
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import Tx
+
+logger = structlog.get_logger(__name__)
+SCHEDULED = "scheduled snapshot"
+"""Lock action of the snapshot scheduler. Clients cannot predict it, so other operations wait instead of failing."""
+_SCHEDULED_WAIT_TIMEOUT = 30.0
+_COPY_ACTIONS = {"snapshot", "copy", "backup", "migrate", "publish", SCHEDULED}
+"""Lock actions that read a container's files while it may be running."""
+_QUORUM_WAIT_ACTIONS = {"update", "delete a snapshot", "rename a snapshot"}
+"""Other lock actions that can block on lost quorum while the container is running."""
+_LONG_ACTIONS = _COPY_ACTIONS | {"move", "restore", "stop", "restart"}
+"""Lock actions whose duration depends on the amount of data, on another server or on the guest."""
+_LOCK_TIMEOUT = 10.0
+"""Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
+_STATE_CHANGES = {"start", "stop", "restart", "freeze", "unfreeze"}
+
+
+class Lifecycle:
+    """Lifecycle operations on this member's containers.
+
+    Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images) -> None:
+        self._node = node
+        self._networks = networks
+        self._images = images
+        self.runner = Runner(node, storage, networks, self._on_exit)
+        self.root_volumes = RootVolumes(node, storage, self.runner)
+        self.renames = Renames(node, self.runner, self.root_volumes)
+        self.transfers = Transfers()
+        self._exited: dict[
+            str, ContainerHandle
+        ] = {}  # Containers that exited by themselves, until they restart or stay stopped.
+
+    @property
+    def host(self) -> db.Host:
+        """The properties of this host that container transactions need."""
+        return self.runner.host
+
+    # Create, update, rename and delete
+
+    async def create(
+        self, id: str, wanted: db.ContainerSpec, origin: ContainerSource, operation: str, requestor: str
+    ) -> None:
+        """Create a container from its source, rolling everything back on failure.
+
+        Args:
+            operation: ID of the operation that creates the container.
+        """
+        request = f"create container {wanted.name}"
+        await self._node.wait_until_ready()
+        reserve = partial(db.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
+        container = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
+        async with self._node.locks.hold(id, "create"), Rollback() as undo:
+            undo.add(f"delete the record of container {wanted.name}", self.delete_records, id)
+            async with self.runner.maas.changing(None, self._get(id)):
+                snapshots = await self.root_volumes.create(self._get(id), origin)
+                undo.add("delete the intent record", self.root_volumes.clear_intent, id)
+                snapshot_names = [snapshot.name for snapshot in snapshots]
+                undo.add(f"remove the volumes of {wanted.name}", self.root_volumes.remove, container, snapshot_names)
+                point_of_no_return()
+                volatile = origin.sink.volatile if isinstance(origin, MigrationSource) else {}
+                await self._node.store.transact(
+                    lambda tx: db.mark_created(tx, id, snapshots, volatile),
+                    requestor=requestor,
+                    request=request,
+                    undo=undo,
+                )
+        self.root_volumes.clear_intent(id)
+        if kept := [str(setting) for setting in unsupported_keys.find(container.config, container.devices)]:
+            logger.warning("container was created with unsupported keys", container=wanted.name, keys=kept)
+        if isinstance(origin, ImageSource):
+            self.runner.start_task(self._record_use, origin.fingerprint)
+
+    async def _record_use(self, image: str) -> None:
+        """Update an image's last-used time in the background. A failure is only logged."""
+        try:
+            await self._images.record_use(image)
+        except NodeError as error:
+            logger.warning("failed to record image use", id=image, error=str(error))
+
+    async def update(
+        self,
+        id: str,
+        requestor: str,
+        check: Callable[[Expanded], None],
+        change: Callable[[Expanded], Mapping[str, Any]],
+    ) -> None:
+        """Update a container's configuration, and apply it live where possible.
+
+        Args:
+            check: Precondition on the current container. Raises to reject the update.
+            change: Computes the keyword arguments of `db.update` from the current container.
+        """
+
+        def write(tx: Tx) -> tuple[Expanded, Expanded]:
+            old = expand(tx, id)
+            check(old)
+            db.update(tx, id, self.host, **change(old))
+            return old, expand(tx, id)
+
+        async with self.queued(id, "update"), self.runner.update_lock(id):
+            await self._check_raw(found := self._get(id), change)
+            name, store = found.name, self._node.store
+            with self.root_volumes.resizing(found, change(found)):
+                old, new = await store.transact(
+                    write, requestor=requestor, request=f"update container {name}", waits=True
+                )
+                try:
+                    await preflight.check_next_start(self._node, self.runner, id)
+                    async with self.runner.maas.changing(old, self._get(id)):
+                        await self._apply(id, old)
+                except Exception:  # After any failure, the database must not keep configuration that was not applied.
+                    restore = partial(db.roll_back_update, old=old, new=new, host=self.host)
+                    await store.transact_until_committed(
+                        restore, requestor=requestor, request=f"roll back update of container {name}"
+                    )
+                    raise
+
+    async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+        """Raise NodeError if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
+        wanted = change(old)
+        db.check_volatile(old, wanted["config"])
+        raw = wanted["config"].get("raw.lxc", "")
+        if raw and raw != old.local.get("raw.lxc"):
+            # Dry run first: its error messages are clearer.
+            db.update(Tx(self._node.log.state), old.id, self.host, **wanted)
+            await preflight.check_raw_lxc(self.runner, raw)
+
+    async def rename(self, id: str, new: str, requestor: str) -> None:
+        """Rename a stopped container, along with its volume and logs."""
+        await self._node.wait_until_ready()
+        async with self.exclusive(id, "rename"):
+            await self.renames.rename(self._get(id), new, requestor)
+
+    async def delete(self, id: str, requestor: str) -> None:
+        """Delete a stopped container and everything that belongs to it, aborting any incoming migration."""
+        if not self.runner.discovered.is_set():  # It may be running although its start is not recorded yet.
+            self._node.store.check_quorum()
+            await self.runner.discovered.wait()
+        if self.transfers.cancel_incoming(id):
+            async with self._node.locks.hold(id, "delete"):
+                if self._node.store.view().get(CONTAINERS, id) is None:
+                    return  # The aborted creation has already rolled everything back.
+        async with self.exclusive(id, "delete"):
+            if self.runner.live(id) is not None:
+                raise NodeError("container is running")
+            await self._delete(id, requestor)
+
+    async def _delete(self, id: str, requestor: str, *, as_ephemeral: bool = False) -> None:
+        def mark_deleting(tx: Tx) -> None:
+            if as_ephemeral and not expand(tx, id).container.ephemeral:  # The caller read a stale record.
+                raise NodeError("The container has stopped but was not deleted: it is no longer ephemeral")
+            db.mark_deleting(tx, id)
+
+        request = f"delete container {self.runner.reports.name(id)}"
+        mark_deleting(Tx(self._node.log.state))  # Dry run, to fail before MAAS releases the addresses.
+        async with self.runner.maas.changing(self._get(id), None):
+            await self._node.store.transact(mark_deleting, requestor=requestor, request=request, waits=True)
+        await self.root_volumes.remove_all(id, self._get(id).container)
+        await self.delete_records(id)
+
+    async def _delete_ephemeral(self, id: str) -> None:
+        """Delete a stopped container if it is ephemeral and not protected by `security.protection.delete`."""
+        found = self._get(id)
+        if found.container.ephemeral and not is_true(found.config.get("security.protection.delete")):
+            await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
+
+    # State changes
+
+    async def start(self, id: str, *, stateful: bool = False) -> None:
+        """Start a container.
+
+        Args:
+            stateful: Restore the checkpoint of a stateful stop. Otherwise the checkpoint is discarded.
+        """
+        async with self.exclusive(id, "start"):
+            if not self._node.ready.is_set():
+                check_no_pending_intent(self._node.local_state, id)
+            if self.runner.live(id) is not None:
+                raise NodeError("The container is already running")
+            await self._start(id, stateful)
+
+    async def _start(self, id: str, stateful: bool) -> None:
+        if not stateful:
+            await self.runner.start(id)
+            return
+        if not self.runner.reports.expand_with_pending(id).status.stateful:
+            raise NodeError("Container has no existing state to restore.")
+        checkpoints.require_criu("Failed to restore container state.")
+        await self.runner.start(id, event="", stateful=True)
+
+    async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
+        """Stop a container, and delete it if it is ephemeral.
+
+        Args:
+            timeout: Seconds to wait for a clean shutdown. -1 means no limit, and 0 is the same as `force`.
+            force: Kill the container. This also completes a pending clean stop and aborts a blocked start.
+            stateful: Checkpoint the container first. It keeps running if the checkpoint fails.
+        """
+        force = force or timeout == 0
+        if force and await self._abort_start(id):
+            async with self._node.locks.hold(id, "stop"):
+                return
+        if force and id in self._exited:
+            await self._stop_reboot_loop(id)
+            return
+        live = self._require_running(id, "The container is already stopped")
+        if stateful:
+            checkpoints.require_criu("Unable to checkpoint the container.")
+        if force and self._node.locks.holder(id) == "stop":
+            await live.running.kill()
+            async with self._node.locks.hold(id, "stop"):
+                return  # The other stop operation has recorded the new state.
+        lasting = _COPY_ACTIONS | _QUORUM_WAIT_ACTIONS if self._node.log.status().missing else _COPY_ACTIONS
+        if force and (self._node.locks.holder(id) in lasting or self.transfers.is_outgoing(id)):
+            await self._kill_during_operation(id, live)
+            return
+        async with self.exclusive(id, "stop"):
+            live = self._require_running(id, "The container is already stopped")
+            if stateful:
+                await self._stop_stateful(id, live)
+            else:
+                await self._stop_running(id, live, timeout, force)
+            await self._delete_ephemeral(id)
+
+    async def _abort_start(self, id: str) -> bool:
+        if self._node.locks.holder(id) == "start" and self.runner.checkpoints.abort_restore(id):
+            return True
+        return self.runner.discovered.is_set() and await self.runner.runtime.abort_start(self.runner.reports.name(id))
+
+    async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
+        """Stop a container as `stop` does, and start it again.
+
+        If the daemon crashes in between, the next daemon process starts the container. An ephemeral container is not
+        deleted.
+        """
+        force = force or timeout == 0
+        live = self._require_running(id, "The container is already stopped")
+        if live.is_frozen and not force:
+            raise NodeError("container is not running")
+        async with self.exclusive(id, "restart"):
+            self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
+            unsupported_keys.check_restrictions(self._get(id))
+            await self._stop_running(id, live, timeout, force, power="RUNNING")
+            try:
+                await self.runner.start(id)
+            except Exception:
+                await self.runner.reports.report(id, STOPPED)
+                raise
+
+    @asynccontextmanager
+    async def stopped(self, id: str, *, stateful: bool = False) -> AsyncIterator[None]:
+        """Kill a running container for the duration of the block, and start it again afterwards.
+
+        The caller must hold the container's lock. If the block fails, the container stays stopped.
+
+        Args:
+            stateful: Start from the checkpoint that the block provides, even if the container was not running.
+        """
+        live = self.runner.live(id)
+        if live is not None:
+            await self._stop_running(id, live, 0, force=True)
+        yield
+        if live is not None or stateful:
+            await self._start(id, stateful)
+
+    async def freeze(self, id: str) -> None:
+        """Freeze all processes of a running container."""
+        async with self.exclusive(id, "freeze"):
+            live = self._require_running(id, "The container isn't running")
+            if live.is_frozen:
+                raise NodeError("The container is already frozen")
+            await live.running.freeze(True)
+            await self.runner.reports.report(id, FROZEN, "container-paused")
+
+    async def unfreeze(self, id: str) -> None:
+        """Resume a frozen container."""
+        async with self.exclusive(id, "unfreeze"):
+            live = self.runner.live(id)
+            if live is None or not live.is_frozen:
+                raise NodeError("The container is already running")
+            await self._thaw(id, live)
+
+    async def _thaw(self, id: str, live: ContainerHandle) -> None:
+        if live.is_frozen:
+            await live.running.freeze(False)
+            await self.runner.reports.report(id, RUNNING, "container-resumed")
+
+    async def _stop_running(
+        self, id: str, live: ContainerHandle, timeout: int, force: bool, *, power: str = ""
+    ) -> None:
+        """Stop a running container and record its new state.
+
+        Args:
+            power: Value for `volatile.last_state.power`, if it should not be STOPPED.
+
+        Raises:
+            NodeError: The clean shutdown timed out. The container keeps running.
+        """
+        live.busy = True
+        try:
+            if force:
+                await live.running.kill()
+            else:
+                await self.shut_down(id, live, timeout)
+            await live.ended.wait()
+        finally:
+            live.busy = live.ended.is_set()
+        event = "container-stopped" if force else "container-shutdown"
+        await self.runner.reports.report(id, STOPPED, event, power=power)
+
+    async def _kill_during_operation(self, id: str, live: ContainerHandle) -> None:
+        """Kill a container while a long operation holds its lock.
+
+        A running container can stall a copy indefinitely. The snapshot, copy or backup in progress gets the files as
+        they are after the kill.
+        """
+        self.transfers.cancel_outgoing(id)
+        await self._stop_running(id, live, timeout=0, force=True)
+        is_idle = trio.Event()
+        self.runner.start_task(self._finish_stop, id, is_idle)
+        with trio.move_on_after(_LOCK_TIMEOUT):  # `lxc delete --force` deletes next, which needs the lock.
+            await is_idle.wait()
+
+    async def _finish_stop(self, id: str, done: trio.Event) -> None:
+        """Wait for the operation during which a container was killed, then delete the container if it is ephemeral."""
+        try:
+            async with self._node.locks.hold(id, "stop"):
+                if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
+                    await self._delete_ephemeral(id)
+        except Exception as error:  # No client waits for this, and the next daemon process retries.
+            logger.error("failed to delete ephemeral container", container=self.runner.reports.name(id), exc_info=error)
+        done.set()
+
+    async def _stop_stateful(self, id: str, live: ContainerHandle) -> None:
+        """Checkpoint and stop a container. It keeps running if the checkpoint fails."""
+        await self._thaw(id, live)
+        live.busy = True
+        try:
+            async with self.runner.checkpoints.checkpointed(self.runner.runtime, id, live, stop=True):
+                pass
+            await live.ended.wait()
+        finally:
+            live.busy = live.ended.is_set()
+        await self.runner.reports.report(id, STOPPED, "container-stopped", stateful=True)
+        self.runner.checkpoints.clear_intent(id)
+
+    async def shut_down(self, id: str, live: ContainerHandle, timeout: int) -> None:
+        """Ask a container to shut down cleanly, and wait until it has stopped.
+
+        Raises:
+            NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
+        """
+        await self._thaw(id, live)
+        with trio.move_on_after(timeout if timeout >= 0 else float("inf")):
+            await live.running.shut_down()
+            await live.ended.wait()
+            return
+        raise NodeError("shutting down the container failed")
+
+    async def _on_exit(self, id: str, live: ContainerHandle) -> None:
+        """Handle a container exit that the daemon did not request: a reboot or shutdown from inside."""
+        self._exited[id] = live
+        async with self._node.locks.hold(id, "start" if live.target == "reboot" else "stop"):
+            if self.runner.live(id) is None:
+                await self._handle_exit(id, live)
+            if self._exited[id] is live:  # Otherwise it has already exited again.
+                del self._exited[id]
+
+    async def _handle_exit(self, id: str, live: ContainerHandle) -> None:
+        name = live.running.name
+        if live.target == "reboot":
+            try:
+                await self.runner.start(id, event="")
+                logger.info("container has rebooted", container=name)
+                return
+            except Exception as error:  # Never crash the daemon.
+                logger.error("failed to restart container after its reboot", container=name, exc_info=error)
+        else:
+            logger.info("container stopped by itself", container=name)
+        await self.runner.reports.report(id, STOPPED)
+        try:
+            await self._delete_ephemeral(id)
+        except Exception as error:  # Never crash the daemon. The next daemon process retries.
+            logger.error("failed to delete ephemeral container", container=name, exc_info=error)
+
+    async def _stop_reboot_loop(self, id: str) -> None:
+        """Force-stop a rebooting container.
+
+        In a fast reboot loop, it runs too briefly for a normal stop to catch it.
+        """
+        while (ended := self._exited.get(id)) is not None:
+            ended.target = "stop"
+            async with self._node.locks.hold(id, "stop"):
+                if (live := self.runner.live(id)) is not None:
+                    await self._stop_running(id, live, timeout=0, force=True)
+                    await self._delete_ephemeral(id)
+
+    # Helpers
+
+    async def _apply(self, id: str, old: Expanded) -> None:
+        await self.runner.apply_locked(id)
+        new = self._get(id)
+        await self._networks.write_static_leases(new)
+        before, after = root_size(old), root_size(new)
+        if before != after:
+            await self.root_volumes.set_quota(new.container, after or "0")
+
+    async def delete_records(self, id: str) -> None:
+        """Delete a container's database records after its data has been removed."""
+        pieces = list(batched_deletions(self._node.store.view(), id, partial(db.delete_records, id=id)))
+        await self._node.delete_records_in_batches(pieces, f"delete record of container {self.runner.reports.name(id)}")
+
+    def _get(self, id: str) -> Expanded:
+        return expand(self._node.store.view(), id)
+
+    def _require_running(self, id: str, message: str) -> ContainerHandle:
+        live = self.runner.live(id)
+        if live is None:
+            raise NodeError(message)
+        return live
+
+    @asynccontextmanager
+    async def exclusive(self, id: str, action: str) -> AsyncIterator[None]:
+        """Lock a container for the block. Fails instead of queueing if another operation holds the lock."""
+        with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
+            while self._node.locks.holder(id) == SCHEDULED:
+                async with self._node.locks.hold(id, action):
+                    pass
+        if (holder := self._node.locks.holder(id)) is not None:
+            raise _busy_error(holder)
+        if action not in _STATE_CHANGES:
+            self.check_not_pinned(id)
+        if self._get(id).container.phase == "moving":
+            raise _busy_error("move")
+        async with self._node.locks.hold(id, action):
+            await self.renames.retry_rollback(id)
+            yield
+
+    @asynccontextmanager
+    async def queued(self, id: str, action: str) -> AsyncIterator[None]:
+        """Lock a container for a short operation, waiting for the current holder to finish.
+
+        Raises:
+            NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds.
+        """
+        async with AsyncExitStack() as stack:
+            while True:
+                with trio.move_on_after(_LOCK_TIMEOUT):
+                    await stack.enter_async_context(self._node.locks.hold(id, action))
+                    break
+                if (holder := self._node.locks.holder(id)) in _LONG_ACTIONS:
+                    raise _busy_error(holder)
+            yield
+
+    def check_not_pinned(self, id: str) -> None:
+        """Raise NodeError while an operation, such as the export of a running container, reads its snapshots."""
+        if (reader := self._node.locks.pinned_by(id)) is not None:
+            raise _busy_error(reader)
+
+
+def _busy_error(work: str) -> NodeError:
+    return NodeError(f"Container is busy running a {work} operation")

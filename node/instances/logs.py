@@ -1,0 +1,103 @@
+"""Expire old container logs and truncate oversized ones.
+
+Only files in the per-container log directories are removed.
+"""
+
+import os
+import shutil
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.state import Node
+
+logger = structlog.get_logger(__name__)
+
+_HOUR = 3600.0
+_EXPIRY_INTERVAL = 24 * _HOUR
+_MAX_FILE_AGE = 48 * _HOUR
+_MAX_ORPHAN_AGE = 24 * _HOUR
+_KEPT_FILE = "lxc.conf"
+_SIZE_CHECK_INTERVAL = 10.0
+"""Seconds between log size checks. inotify would wake the daemon for every line, and containers can exhaust its limits.
+"""
+_MAX_LOG_SIZE = 1 << 20
+"""Maximum size of a liblxc log, in bytes."""
+
+
+def check_dedicated_directory(logs: Path) -> None:
+    """Raise NodeError if the log directory is a symlink to a shared directory such as /var/log.
+
+    Unrelated subdirectories there would be expired as container logs, and anyone who can write there could replace an
+    lxc.conf. Distinguishing the subdirectories instead was considered and rejected.
+    """
+    if not logs.is_symlink():
+        return
+    for directory in filter(Path.is_dir, (logs.resolve(), *logs.glob("*"))):
+        found = directory.lstat()
+        if found.st_uid != os.getuid() or found.st_mode & (0o077 if directory.parent == logs else 0o022):
+            raise NodeError(
+                f"{logs} is a symlink, and other users can access {directory}. "
+                "Point the symlink at a dedicated directory"
+            )
+
+
+async def expire_periodically(node: Node) -> None:
+    """Remove expired container logs once a day, until cancelled."""
+    while True:
+        known = {one.name for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
+        await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
+        await trio.sleep(_EXPIRY_INTERVAL)
+
+
+async def truncate_periodically(node: Node) -> None:
+    """Periodically truncate oversized liblxc logs, until cancelled.
+
+    liblxc logs every unauthorized connection to its socket, so any local user could otherwise fill the disk.
+    """
+    while True:
+        await trio.to_thread.run_sync(_truncate_oversized, node.directory / "logs")
+        await trio.sleep(_SIZE_CHECK_INTERVAL)
+
+
+def _truncate_oversized(logs: Path) -> None:
+    for file in logs.glob("*/lxc.log"):
+        with suppress(OSError):  # Renamed or removed concurrently.
+            if file.lstat().st_size > _MAX_LOG_SIZE:
+                os.truncate(file, 0)
+
+
+def expire(logs: Path, known: Collection[str], now: float) -> None:
+    """Remove expired log files and the log directories of deleted containers.
+
+    Files other than lxc.conf expire 48 hours after their last write. Directories of containers that are not in `known`
+    expire after 24 hours. `now` is a Unix timestamp.
+    """
+    for directory in logs.iterdir() if logs.is_dir() else ():
+        if directory.is_dir() and not directory.is_symlink():
+            try:
+                _expire(directory, directory.name in known, now)
+            except FileNotFoundError:
+                continue  # Renamed or removed concurrently.
+            except OSError as error:  # Never crash the daemon over a log file.
+                logger.warning("failed to remove expired container logs", directory=str(directory), error=str(error))
+
+
+def _expire(directory: Path, known: bool, now: float) -> None:
+    if not known and _last_change(directory) < now - _MAX_ORPHAN_AGE:
+        shutil.rmtree(directory, ignore_errors=True)
+        return
+    for file in directory.iterdir():
+        if file.name != _KEPT_FILE and file.is_file() and file.lstat().st_mtime < now - _MAX_FILE_AGE:
+            file.unlink(missing_ok=True)
+
+
+def _last_change(directory: Path) -> float:
+    """Return the latest modification time of a directory and its entries."""
+    return max(path.lstat().st_mtime for path in (directory, *directory.iterdir()))

@@ -1,0 +1,181 @@
+"""Keep MAAS up to date with this member's containers.
+
+Changes that a client requests are registered synchronously. All others are registered in the background and retried
+until they succeed.
+"""
+
+import socket
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+
+import structlog
+import trio
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http.client import ConnectionOptions
+from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.instances import volatile
+from lxdnode.node.instances.maas.client import Client
+from lxdnode.node.instances.maas.devices import (
+    DeviceIdentifiers,
+    DeviceSpec,
+    Interface,
+    check_not_registered,
+    sync_device,
+)
+from lxdnode.node.instances.records import CONTAINERS, KIND, Expanded, expand
+from lxdnode.node.state import Node
+
+logger = structlog.get_logger(__name__)
+_KEYS = {"maas.subnet.ipv4": "ipv4.address", "maas.subnet.ipv6": "ipv6.address"}
+_MIN_RETRY_DELAY, _MAX_RETRY_DELAY = 10.0, 600.0
+"""Initial and maximum delay between background retries, in seconds."""
+_MAX_CONCURRENT_UPDATES = 4
+"""Maximum number of concurrent background updates. A daemon start can queue hundreds."""
+StartTask = Callable[..., None]
+
+
+def _has_maas_nic(devices: Mapping[str, Mapping[str, str]]) -> bool:
+    """Return whether any of the devices is a NIC with a `maas.subnet.*` key."""
+    return any(device.get("type") == "nic" and _KEYS.keys() & device.keys() for device in devices.values())
+
+
+def device_spec(found: Expanded | None) -> DeviceSpec:
+    """Return the desired MAAS device for a container.
+
+    A NIC that comes from a profile has no MAC address, and is skipped, until the container's next start.
+    """
+    interfaces = []
+    for name, device in sorted(found.devices.items()) if found else ():
+        nic = volatile.device_keys(found.status.volatile, name) | device if found else {}
+        subnets = {nic[key]: nic.get(address, "").replace("none", "") for key, address in _KEYS.items() if nic.get(key)}
+        if subnets and nic["type"] == "nic" and nic.get("hwaddr"):
+            interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
+    return DeviceSpec(found.name.lower(), tuple(interfaces)) if found and interfaces else DeviceSpec()
+
+
+def device_identifiers(*found: Expanded | None) -> DeviceIdentifiers:
+    """Return the names and MAC addresses under which MAAS may know any of the given versions of a container."""
+    there = [one for one in found if one]
+    keys = [(key, value) for one in there for key, value in one.status.volatile.items()]
+    own = [device.get("hwaddr", "") for one in there for device in one.devices.values()]
+    addresses = {value.lower() for value in [*own, *(value for key, value in keys if key.endswith(".hwaddr"))] if value}
+    return DeviceIdentifiers(frozenset(one.name.lower() for one in there), frozenset(addresses))
+
+
+class Registration:
+    """Registers containers in MAAS. Inactive unless both `maas.api.url` and `maas.api.key` are set.
+
+    Args:
+        start_task: Starts a background task.
+    """
+
+    def __init__(self, node: Node, start_task: StartTask) -> None:
+        self._node = node
+        self._start_task = start_task
+        self._pending: dict[str, DeviceIdentifiers] = {}
+        self._semaphore = trio.Semaphore(_MAX_CONCURRENT_UPDATES)
+
+    @asynccontextmanager
+    async def changing(self, old: Expanded | None, new: Expanded | None) -> AsyncIterator[None]:
+        """Update a container's MAAS device from `old` to `new`, and revert the update if the block fails.
+
+        None means that the container does not exist.
+
+        Raises:
+            NodeError: MAAS could not be updated.
+        """
+        found = new or old
+        is_concerned = any(one and _has_maas_nic(one.devices) for one in (old, new))
+        maas = self._client() if is_concerned else None
+        if maas is None or found is None or device_spec(old) == device_spec(new):
+            yield
+            return
+        _check_hwaddrs(new)
+        identifiers = device_identifiers(old, new)
+        if old is None:
+            await check_not_registered(maas, identifiers)
+        try:
+            await self._sync(maas, found.id, device_spec(new), identifiers)
+            yield
+        except BaseException:
+            if maas.has_written:
+                with trio.CancelScope(shield=True):
+                    await self._revert(maas, found.id, device_spec(old), identifiers)
+            raise
+
+    async def _revert(self, maas: Client, id: str, before: DeviceSpec, identifiers: DeviceIdentifiers) -> None:
+        try:
+            await self._sync(maas, id, before, identifiers)
+        except NodeError as error:
+            logger.warning("failed to revert a partial MAAS update, will retry", container=id, error=str(error))
+            self._enqueue(id, identifiers, _MIN_RETRY_DELAY)
+
+    def schedule_sync(self, *found: Expanded) -> None:
+        """Schedule a background MAAS update for a container, given its current or previous versions."""
+        if any(_has_maas_nic(one.devices) for one in found) and self._client() is not None:
+            self._enqueue(found[0].id, device_identifiers(*found), 0)
+
+    def _enqueue(self, id: str, identifiers: DeviceIdentifiers, pause: float) -> None:
+        is_followed = id in self._pending
+        self._pending[id] = identifiers | self._pending[id] if is_followed else identifiers
+        if not is_followed:
+            self._start_task(self._sync_with_retries, id, pause)
+
+    async def _sync_with_retries(self, id: str, pause: float) -> None:
+        while id in self._pending:
+            await trio.sleep(pause)
+            identifiers = self._pending[id]
+            try:
+                await self._sync_from_database(id, identifiers)
+            except NodeError as error:
+                pause = min(max(_MIN_RETRY_DELAY, 2 * pause), _MAX_RETRY_DELAY)
+                logger.warning("failed to update container in MAAS", container=id, error=str(error), retry_in=pause)
+            else:
+                pause = 0
+                if self._pending[id] is identifiers:
+                    del self._pending[id]
+
+    async def _sync_from_database(self, id: str, identifiers: DeviceIdentifiers) -> None:
+        maas = self._client()
+        if maas is None:
+            return
+        async with self._semaphore, self._lock(id):
+            view = self._node.store.view()
+            container = view.get(CONTAINERS, id)
+            if container is None or container.phase in ("pending", "deleting"):
+                if not any(view.find(KIND, name) not in (None, id) for name in identifiers.names):
+                    await sync_device(maas, self._machine, DeviceSpec(), identifiers)
+            elif container.member == self._node.member:  # Otherwise its member has updated MAAS.
+                found = expand(view, id)
+                await sync_device(maas, self._machine, device_spec(found), identifiers | device_identifiers(found))
+
+    async def _sync(self, maas: Client, id: str, device: DeviceSpec, identifiers: DeviceIdentifiers) -> None:
+        async with self._lock(id):
+            await sync_device(maas, self._machine, device, identifiers)
+
+    def _lock(self, id: str) -> AbstractAsyncContextManager[None]:
+        return self._node.locks.hold(f"maas:{id}", "register")
+
+    @property
+    def _machine(self) -> str:
+        return self._node.settings.get("maas.machine") or socket.gethostname()
+
+    def _client(self) -> Client | None:
+        url, key = self._node.settings.get("maas.api.url"), self._node.settings.get("maas.api.key")
+        return (
+            Client(url, key, ConnectionOptions(proxies=Proxies.from_settings(self._node.settings.get)))
+            if url and key
+            else None
+        )
+
+
+def _check_hwaddrs(new: Expanded | None) -> None:
+    """Raise NodeError if a NIC with a MAAS subnet has no MAC address, which MAAS needs to identify it."""
+    if new is None:
+        return
+    for name, device in new.devices.items():
+        if _has_maas_nic({name: device}) and not (volatile.device_keys(new.status.volatile, name) | device).get(
+            "hwaddr"
+        ):
+            raise NodeError(f"Cannot register NIC '{name}' in MAAS: it has no MAC address. Set its hwaddr")

@@ -1,0 +1,139 @@
+"""Entry point to the container services of this member, and their order at daemon startup."""
+
+from functools import partial
+
+import trio
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.images.images import Images
+from lxdnode.node.instances import db, logs
+from lxdnode.node.instances.autostart import Autostart
+from lxdnode.node.instances.backups.manager import Backups
+from lxdnode.node.instances.intents import MOVES, VOLUMES, containers_with_intents, drop_taken_over_intents
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.migrations.manager import Migrations
+from lxdnode.node.instances.moves.manager import Moves
+from lxdnode.node.instances.profile_changes import ProfileChanges
+from lxdnode.node.instances.reconcile import ContainerReconciler
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.running.runner import ContainerCallback
+from lxdnode.node.instances.snapshots.manager import Snapshots
+from lxdnode.node.instances.snapshots.scheduler import Scheduler
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import Tx, View
+
+
+class ContainerManager(Lifecycle):
+    """Manager for the containers on this member.
+
+    Create, update, start and stop are inherited from `Lifecycle`. Snapshots, backups, moves and migrations are
+    attributes. Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images) -> None:
+        super().__init__(node, storage, networks, images)
+        self._storage = storage
+        self.boot = Autostart(node, self)
+        self._changes = ContainerReconciler(node, storage, self)
+        self.profile_changes = ProfileChanges(node, self.runner, self.root_volumes)
+        self.snapshots = Snapshots(node, storage, self)
+        self.scheduler = Scheduler(node, self.snapshots, self.runner.start_task)
+        self.runner.before_start = self.scheduler.before_start
+        self.backups = Backups(node, storage, self.runner)
+        self.moves = Moves(node, storage, self)
+        self.migrations = Migrations(node, storage, self)
+
+    async def run(
+        self,
+        recorded: trio.Event,
+        serve_guest: ContainerCallback,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Supervise containers until cancelled. Reports readiness once the API may create and update containers.
+
+        Args:
+            recorded: Set once this daemon start is recorded in the cluster database. Crash recovery needs quorum, so it
+                waits for this. Containers that need no recovery can start and stop before then.
+            serve_guest: Handler for devlxd connections.
+        """
+        takeover, began_alone = self.runner.reattacher, not recorded.is_set()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.runner.run, serve_guest)
+            held = None if recorded.is_set() else containers_with_intents(self._node.local_state)
+            if held is not None:
+                self.boot.may_start.set()
+                if not self._node.log.is_removed:  # The containers of a removed member may be running elsewhere by now.
+                    nursery.start_soon(self.boot.start_containers, lambda id: id not in held)
+                await recorded.wait()
+            if began_alone:
+                await takeover.report_stopped()
+            await self._recover(nursery)
+            nursery.start_soon(logs.expire_periodically, self._node)
+            nursery.start_soon(logs.truncate_periodically, self._node)
+            task_status.started()
+            self.boot.may_start.set()
+            await self.boot.start_containers(
+                lambda id: held is None or id in held or id not in takeover.ran_before_ready
+            )
+            self.boot.done.set()
+
+    async def _recover(self, nursery: trio.Nursery) -> None:
+        drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
+        for finish in (
+            self._storage.recover,
+            self.runner.rootfs_shifter.recover,
+            self.runner.volume_shifter.recover,
+            partial(self.runner.checkpoints.recover, self.runner.all()),
+            self.snapshots.recover,
+            self.backups.recover,
+            partial(self.moves.recover, nursery),
+            self._recover_volumes,
+            self.renames.recover,
+        ):
+            with log_recovery_errors():  # The intent records may be unreadable.
+                await finish()
+
+    async def _recover_volumes(self) -> None:
+        for id in await self.root_volumes.recover():
+            with log_recovery_errors(container=id):
+                found = expand(self._node.store.view(), id)
+                await self.delete_records(id)
+                self.runner.maas.schedule_sync(found)
+
+    def reconcilers(self) -> list[Reconciler]:
+        """Return the reconcilers that apply container and profile changes to running containers."""
+        return [self._changes.reconciler(), self.profile_changes.reconciler()]
+
+    def check_removable(self, view: View, number: int) -> None:
+        """Raise NodeError if a member that is about to be removed still has containers."""
+        if held := sorted(one.name for _, one in view.all(CONTAINERS) if one.member == number):
+            raise NodeError(f"node still has the following containers: {', '.join(held)}")
+
+    def remove_member(self, tx: Tx, number: int) -> None:
+        """Delete the container records of a forcibly removed member, whose data is lost with it."""
+        for id, container in tx.all(CONTAINERS):
+            if container.member == number:
+                db.delete_records(tx, id)
+
+    def keep_unknown(self, view: View) -> None:
+        """Drop creation and move intents of containers that are missing from `view`, the incoming database.
+
+        Otherwise crash recovery would treat those containers as deleted and remove their volumes.
+        """
+        for kind in (MOVES, VOLUMES):
+            for id in self._node.local_state.names(kind):
+                if view.get(CONTAINERS, id) is None:
+                    self._node.local_state.delete(kind, id, durably=True)
+
+    def give_up(self, before: View) -> None:
+        """Release the MAAS resources of other members' containers that existed in `before` and have been
+        deleted since.
+        """
+        view = self._node.store.view()
+        for id, container in before.all(CONTAINERS):
+            if container.member != self._node.member and view.get(CONTAINERS, id) is None:
+                self.runner.maas.schedule_sync(expand(before, id))

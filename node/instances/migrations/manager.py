@@ -1,0 +1,264 @@
+"""Send containers to other servers and receive them, using LXD's migration protocol.
+
+This module converts between containers and migration messages. The wire protocol is implemented in `node.migration`.
+"""
+
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images.architectures import number
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.lxc import checkpoint
+from lxdnode.drivers.storage.base import Freezer
+from lxdnode.drivers.storage.btrfs import streams as btrfs
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.intents import check_no_pending_shift
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.migrations.sink import FINAL, ContainerSink
+from lxdnode.node.instances.moves.live_cutover import live_cutover
+from lxdnode.node.instances.records import STOPPED, Container, Snapshot, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.instances.source import MigrationSource
+from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.migration import messages
+from lxdnode.node.migration.messages import LIVE, STATELESS, Header, Subvolume
+from lxdnode.node.migration.session import (
+    LIVE_SOCKET_NAMES,
+    SOCKET_NAMES,
+    BtrfsSource,
+    Fits,
+    MigrationSockets,
+    ProgressCallback,
+    VolumeToSend,
+    abort,
+    freeze_timeout,
+    send,
+    wait_connected,
+)
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import View
+
+_POWER = "volatile.last_state.power"
+_STOPPED = "The container was force-stopped while its files were being transferred"
+_NO_POOLS = "This LXD instance does not have any storage pools configured."
+_NO_POOL = "Can't find a storage pool for the container to use"
+_NO_CRIU = (
+    "Unable to perform container live migration. CRIU isn't installed on the {} server. "
+    "Copy it with --stateless, or stop it first"
+)
+
+
+def require_criu(side: Literal["source", "destination"]) -> None:
+    """Raise NodeError if CRIU is not installed on this server, which is the given side of a live migration."""
+    if not checkpoint.is_installed():
+        raise NodeError(_NO_CRIU.format(side))
+
+
+class Migrations:
+    """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+        self._node = node
+        self._storage = storage
+        self._containers = containers
+
+    def is_live(self, id: str, wanted: bool) -> bool:
+        """Return whether a migration will be live: it was requested, and the container is running."""
+        if not wanted or self._containers.runner.live(id) is None:
+            return False
+        require_criu("source")
+        return True
+
+    async def receive(
+        self,
+        wanted: instance_db.ContainerSpec,
+        sockets: MigrationSockets,
+        operation: str,
+        requestor: str,
+        report: ProgressCallback,
+        on_reserved: Callable[[], None],
+        live_migration: bool,
+        with_checkpoints: bool,
+    ) -> None:
+        """Create a container from an incoming migration, and start it if it was moved while running.
+
+        Args:
+            on_reserved: Called once the container's name is reserved.
+            live_migration: Accept a live migration if the source container is running.
+            with_checkpoints: Accept the checkpoints of stateful snapshots.
+        """
+        id = str(uuid.uuid4())
+        sink = ContainerSink(
+            self._node, self._storage, id, sockets, report, on_reserved, live_migration, with_checkpoints
+        )
+        with self._containers.transfers.incoming(id):
+            await self._containers.create(id, wanted, MigrationSource(sink=sink), operation, requestor)
+        if sink.is_live:
+            await self._resume(id, sink, requestor)
+            return
+        await sink.accept()
+        if wanted.config.get(_POWER) == "RUNNING":
+            await self._containers.start(id)
+
+    async def _resume(self, id: str, sink: ContainerSink, requestor: str) -> None:
+        """Restore and resume a live-migrated container, after which the source stops its copy.
+
+        On failure, the local container is deleted and the source keeps running.
+        """
+        try:
+            async with self._containers.exclusive(id, "start"):
+                await self._containers.runner.start(id, stateful=True, held=True)
+                await sink.accept()
+                await self._containers.runner.resume_after_move(id)
+        except (DriverError, NodeError):
+            await self._containers.runner.kill_by_name(expand(self._node.store.view(), id).name)
+            await self._containers.delete(id, requestor)
+            raise
+
+    async def send(
+        self,
+        id: str,
+        snapshot: str,
+        container_only: bool,
+        sockets: MigrationSockets,
+        report: ProgressCallback,
+        live_migration: bool = False,
+    ) -> None:
+        """Send a container or one of its snapshots to the migration sink connected to `sockets`.
+
+        A running container is frozen for the final pass. It then resumes on the target if `live_migration` is set, and
+        here otherwise.
+        """
+        await self._node.wait_until_ready()
+        await wait_connected(sockets, LIVE_SOCKET_NAMES if live_migration else SOCKET_NAMES)
+        async with self._node.locks.hold(id, "migrate"):
+            if not snapshot:
+                check_no_pending_shift(self._node.local_state, id)
+            view = self._node.store.view()
+            leaving, header = None, self._header(view, id, snapshot, container_only)
+            if live_migration and header.criu is not None:  # It may have stopped in the meantime.
+                leaving, header = partial(self._live_cutover, view, id), replace(header, criu=LIVE)
+            with self._containers.transfers.outgoing(id) as scope:
+                async with self._items(view, id, snapshot, container_only) as items:
+                    native = None if snapshot or leaving else self._optimized_transfer(view, id, container_only)
+                    await send(sockets, header, items, report, leaving, native)
+            if scope.cancelled_caught:
+                await abort(sockets, _STOPPED)
+                raise NodeError(_STOPPED)
+
+    @asynccontextmanager
+    async def _live_cutover(self, view: View, id: str) -> AsyncIterator[Path]:
+        """Checkpoint a running container for a live migration, and yield the directory that holds the checkpoint."""
+        found, live = expand(view, id), self._containers.runner.live(id)
+        if live is None:
+            raise NodeError("The container stopped during the migration")
+        directory = self._containers.runner.paths(found.name).devices / "leaving"
+        async with live_cutover(self._containers, found, live, directory / FINAL):
+            yield directory
+        await self._containers.runner.reports.report(id, STOPPED, "container-stopped")
+
+    def _header(self, view: View, id: str, snapshot: str, container_only: bool) -> Header:
+        found = expand(view, id)
+        if snapshot:
+            found = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
+        runs = not snapshot and self._containers.runner.live(id) is not None
+        return Header(
+            criu=STATELESS if runs else None,
+            idmap=idmap.decode(found.status.volatile.get("volatile.last_state.idmap", "")),
+            snapshots=tuple(_snapshot_message(view, id, one) for one in _snapshots(view, id, snapshot, container_only)),
+        )
+
+    def _optimized_transfer(self, view: View, id: str, container_only: bool) -> BtrfsSource | None:
+        """Return the parameters for a btrfs-optimized transfer, or None if the container's pool does not
+        support one.
+        """
+        container = expand(view, id).container
+        if not self._storage.streams.supports_migration(container.pool):
+            return None
+        names = [one.name for one in _snapshots(view, id, "", container_only)]
+        opened = partial(self._streams, container, names, freezer_for(self._containers.runner.live(id)))
+        return BtrfsSource(opened, container.name, self._storage.driver(container.pool).config.get("rsync.bwlimit", ""))
+
+    @asynccontextmanager
+    async def _streams(
+        self, container: Container, snapshots: list[str], freeze: Freezer | None, fits: Fits
+    ) -> AsyncIterator[list[tuple[Subvolume, AsyncGenerator[bytes, None]]]]:
+        async with self._storage.streams.readonly_copies(
+            container.pool, container.name, snapshots, fits, freeze
+        ) as found:
+            yield [(one, btrfs.send(path, base)) for one, path, base in found]
+
+    @asynccontextmanager
+    async def _items(
+        self, view: View, id: str, snapshot: str, container_only: bool
+    ) -> AsyncIterator[list[VolumeToSend]]:
+        storage, container = self._storage, expand(view, id).container
+        pool, name = container.pool, container.name
+        names = [snapshot] if snapshot else [one.name for one in _snapshots(view, id, "", container_only)]
+        async with storage.snapshots.mounted(pool, name, names) as paths:
+            sent = [VolumeToSend(f"{name}/{one}", path) for one, path in paths.items()]
+            if not snapshot:
+                freeze = freezer_for(self._containers.runner.live(id))
+                paused = partial(_freeze_with_timeout, freeze) if freeze else nullcontext
+                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused))
+            yield sent
+
+
+@asynccontextmanager
+async def _freeze_with_timeout(freeze: Freezer) -> AsyncIterator[None]:
+    async with freeze():
+        with freeze_timeout():
+            yield
+
+
+def with_local_pool(view: View, wanted: instance_db.ContainerSpec) -> instance_db.ContainerSpec:
+    """Return an incoming container's specification with its root disk on a pool that exists here.
+
+    Raises:
+        Invalid: No suitable storage pool was found.
+    """
+    profiles = [one for _, one in find_profiles_for_create(view, wanted.profiles or list(instance_db.DEFAULT_PROFILES))]
+    own = next((name for name, device in wanted.devices.items() if is_root(device)), "")
+    pools = sorted(pool.name for _, pool in view.all(POOLS))
+    pool = wanted.devices[own].get("pool", "") if own else ""
+    if pool in pools:
+        return wanted
+    inherited = [device["pool"] for profile in profiles for device in profile.devices.values() if is_root(device)]
+    if inherited and not own:
+        return wanted
+    if not inherited and len(pools) != 1:
+        raise Invalid(_NO_POOLS if not pools else _NO_POOL)
+    pool = inherited[-1] if inherited else pools[0]
+    disk = {**wanted.devices.get(own, {"type": "disk", "path": "/"}), "pool": pool}
+    return replace(wanted, devices={**wanted.devices, own or "root": disk})
+
+
+def _snapshots(view: View, id: str, snapshot: str, container_only: bool) -> list[Snapshot]:
+    return [] if snapshot or container_only else [one for _, one in snapshot_db.list_snapshots(view, id)]
+
+
+def _snapshot_message(view: View, id: str, snapshot: Snapshot) -> messages.Snapshot:
+    found = snapshot_db.as_container(view, id, snapshot)
+    return messages.Snapshot(
+        name=snapshot.name,
+        config=found.local,
+        devices=found.container.devices,
+        profiles=found.profiles,
+        ephemeral=snapshot.ephemeral,
+        architecture=number(snapshot.architecture),
+        created_at=int(snapshot.created_at),
+        stateful=snapshot.stateful,
+        last_used_at=int(snapshot.last_used_at),
+        expires_at=int(snapshot.expires_at),
+    )

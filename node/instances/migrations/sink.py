@@ -1,0 +1,169 @@
+"""Migration sink that turns the messages and volumes sent by another server into a container."""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images.architectures import host_architectures, name_of
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.lxc import checkpoint
+from lxdnode.drivers.lxc.criu import external_mounts
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import STATE
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.records import Snapshot, expand
+from lxdnode.node.instances.running.handle import ContainerPaths
+from lxdnode.node.migration import messages
+from lxdnode.node.migration.messages import LIVE
+from lxdnode.node.migration.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
+from lxdnode.node.profiles.records import KIND as PROFILE
+from lxdnode.node.state import Node
+from lxdnode.node.storage.import_checks import CheckpointValidator, populate_volume
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.snapshots_db import check_name
+from lxdnode.node.store.tables import View
+
+FINAL = "final"
+"""Subdirectory of the transferred checkpoint directory that holds the final CRIU dump, as in LXD."""
+_MAX_TIMESTAMP = 253402300799
+"""Unix timestamp of the last second of the year 9999."""
+_IDMAP_MISMATCH = (
+    "Cannot migrate the processes of {}: the ID map on the source server ({}) differs from the one here "
+    "({}). Copy the container with --stateless"
+)
+
+
+class ContainerSink:
+    """Receives a container's volumes and metadata from a migration source.
+
+    Args:
+        reserved: Called once the container's name is reserved.
+        live: Accept a live migration.
+        stored: Accept the checkpoints of stateful snapshots.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        id: str,
+        sockets: MigrationSockets,
+        report: ProgressCallback,
+        on_reserved: Callable[[], None],
+        live: bool,
+        with_checkpoints: bool,
+    ) -> None:
+        self._node = node
+        self._storage = storage
+        self._id = id
+        self._on_reserved = on_reserved
+        self._with_checkpoints = with_checkpoints
+        self._sink = Sink(sockets, report, live=live)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the incoming migration is live."""
+        return self._sink.header.criu == LIVE
+
+    @property
+    def volatile(self) -> dict[str, str]:
+        """Volatile keys for the received container: the ID map of its files and the pending template trigger."""
+        ids = idmap.encode(self._sink.header.idmap)
+        return {"volatile.last_state.idmap": ids, "volatile.apply_template": "copy"}
+
+    async def meet(self, pool: str) -> tuple[Snapshot, ...]:
+        """Exchange migration headers with the source, and return the snapshots that it will send, oldest first."""
+        self._on_reserved()
+        header = await self._sink.receive_header()
+        await self._sink.send_header(native=self._storage.streams.supports_migration(pool))
+        view = self._node.store.view()
+        for one in header.snapshots:
+            check_name(one.name)
+        return tuple(_snapshot_record(view, one, self._with_checkpoints) for one in header.snapshots)
+
+    async def fill(self, pool: str, name: str, size: str) -> None:
+        """Receive the snapshot volumes, then the container's root volume."""
+        try:
+            await self._fill(pool, name, size)
+        except (DriverError, NodeError) as error:
+            raise NodeError(f"Error transferring container data: {error}") from error
+
+    async def _fill(self, pool: str, name: str, size: str) -> None:
+        sink, storage = self._sink, self._storage
+        if sink.has_streams:
+            looks = {one.name: look for one in sink.header.snapshots if (look := self._checkpoint_validator(one))}
+            await storage.receive_from_server(pool, name, sink, looks, size)
+            return
+        for one in sink.header.snapshots:
+            fill = partial(sink.receive_files, name=f"{name}/{one.name}")
+            await storage.snapshots.fill(pool, name, one.name, fill, size, self._checkpoint_validator(one))
+        await storage.fill_container(pool, name, partial(sink.receive_files, name=name), size)
+        path = storage.container_path(pool, name)
+        incoming = ContainerPaths(self._node.directory, name).devices / "coming"
+        if self.is_live:
+            incoming.mkdir(mode=0o700, parents=True)
+            await sink.receive_files(incoming, f"{name} (processes)", CRIU_SOCKET)
+            await self._validate_checkpoint("the container", incoming / FINAL)
+        if sink.header.criu is not None:  # The source was running: receive the final delta.
+            await populate_volume(path, partial(sink.receive_files, name=name))
+        if self.is_live:
+            (path / STATE).mkdir(mode=0o700)
+            await fsutil.copy_into_empty(incoming / FINAL, path / STATE)
+            await fsutil.remove(incoming)
+
+    def _checkpoint_validator(self, sent: messages.Snapshot) -> CheckpointValidator | None:
+        """Return the validator for a snapshot's checkpoint, or None if the checkpoint is not transferred."""
+        return (
+            partial(self._validate_checkpoint, f"snapshot {sent.name}")
+            if self._with_checkpoints and sent.stateful
+            else None
+        )
+
+    async def _validate_checkpoint(self, what: str, state: Path) -> None:
+        """Validate a received CRIU checkpoint. It is validated again when it is restored.
+
+        Raises:
+            NodeError: The checkpoint's ID map differs from the container's on this server.
+            DriverError: The checkpoint is invalid or cannot be restored here.
+        """
+        await trio.to_thread.run_sync(self._validate_checkpoint_sync, what, state)
+
+    def _validate_checkpoint_sync(self, what: str, state: Path) -> None:
+        checkpoint.require_regular_files(state)  # Opening a FIFO among the files would block.
+        if differ := checkpoint.idmap_mismatch(state, expand(self._node.store.view(), self._id).idmap):
+            raise NodeError(_IDMAP_MISMATCH.format(what, *differ))
+        external_mounts.check_mounts(state)
+        state.chmod(0o700)
+
+    async def accept(self) -> None:
+        """Report to the source that the migration succeeded."""
+        await self._sink.finish()
+
+
+def _snapshot_record(view: View, sent: messages.Snapshot, with_checkpoints: bool) -> Snapshot:
+    """Build a snapshot record from a migration message, dropping profiles that do not exist here.
+
+    Args:
+        with_checkpoints: The snapshot's checkpoint is transferred.
+    """
+    ids = (view.find(PROFILE, name) for name in sent.profiles)
+    return Snapshot(
+        name=sent.name,
+        architecture=name_of(sent.architecture) or host_architectures()[0],
+        ephemeral=sent.ephemeral,
+        config=sent.config,
+        devices=sent.devices,
+        profiles=[id for id in ids if id is not None],
+        created_at=_clamp_timestamp(sent.created_at),
+        last_used_at=_clamp_timestamp(sent.last_used_at),
+        expires_at=_clamp_timestamp(sent.expires_at),
+        stateful=with_checkpoints and sent.stateful,
+    )
+
+
+def _clamp_timestamp(sent: int) -> float:
+    """Clamp a received timestamp to the displayable range. LXD sends the year 1 for "never"."""
+    return float(min(max(sent, 0), _MAX_TIMESTAMP))

@@ -1,0 +1,130 @@
+"""Transaction functions for moving a container to another member or storage pool.
+
+The `moving` phase acts as a fence. The target's commit and the source's rollback write the same record, so only one of
+them can succeed.
+"""
+
+import msgspec
+
+from lxdnode.drivers.storage.keys import known_volume_keys
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.instances import cloud_init, name_reservations, validation, volatile
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, check_created, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import Tx
+
+RUNNING_ERROR = "Container is running. Stop it first"
+"""Error for an attempt to move a running container: LXD's message, followed by the remedy."""
+_STATEFUL_RENAME_ERROR = 'Copying stateful containers requires that source "{}" and target "{}" name be identical'
+_IDMAP_MISMATCH = (
+    "Cannot live-migrate container {}: its ID map on the source member ({}) differs from the one on the "
+    "target ({}). Stop it first, or give both members the same /etc/subuid and /etc/subgid"
+)
+
+
+def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_abandoned: bool = False) -> None:
+    """Put a container into the `moving` phase for an operation, and reserve `name` if it is a new name.
+
+    Args:
+        live: This is a live move, which cannot change the container's name.
+        is_abandoned: The container's member is offline, so the container is not treated as running.
+    """
+    container = _get(tx, id)
+    # The member that was moving it may be offline too. Anything that member writes later is rejected.
+    if not (is_abandoned and container.phase == "moving"):
+        check_created(container)
+    if instance_db.is_running(tx, id) and not live and not is_abandoned:
+        raise NodeError(RUNNING_ERROR)
+    if live and name != container.name:
+        raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
+    if name != container.name:
+        validation.check_name(name, "Invalid container name")
+        name_reservations.reserve(tx, id, name)
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
+
+
+def roll_back(tx: Tx, id: str, member: int) -> bool:
+    """Roll a move back to the source member. Return False if the target committed first or the container is gone."""
+    container = tx.get(CONTAINERS, id)
+    if container is None or container.member != member:
+        return False
+    if container.phase == "moving":
+        container = msgspec.structs.replace(container, phase="created", operation="")
+        name_reservations.release(tx, id)
+    # Write even if it is not moving, to fence off a `begin` with unknown outcome that nobody would finalize.
+    tx.put(CONTAINERS, id, container)
+    return True
+
+
+def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host, *, live: bool = False) -> None:
+    """Commit a move by assigning the container to the member at `host`, which has received its data.
+
+    Backups are not moved, as in LXD, where a move is a copy.
+
+    Raises:
+        NodeError: The move was aborted, or it is live and the container would get a different ID map.
+    """
+    found = expand(tx, id)
+    container = found.container
+    _check_moving(container, operation)
+    kept = dict(found.status.volatile)
+    volatile.change_member(tx, id, container.member, host.member, host.range, found.config, kept)
+    before, after = (one.get("volatile.idmap.next", "[]") for one in (found.status.volatile, kept))
+    if live and before != after:
+        raise NodeError(_IDMAP_MISMATCH.format(container.name, before, after))
+    name_reservations.release(tx, id)
+    if name != container.name:
+        tx.release_name(KIND, container.name)
+        tx.register_name(KIND, name, id, f"Name '{name}' already in use")
+        snapshot_db.rename_parent(tx, id, container.name, name)
+        kept |= cloud_init.new_id()
+        tx.event("container-renamed", instance_db.url(container.name), new_name=name)
+    backup_db.delete_all_records(tx, id)
+    moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
+    tx.put(CONTAINERS, id, moved)
+    status = tx.get(STATUS, id) or Status()
+    tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
+    tx.event("container-updated", instance_db.url(name))
+
+
+def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool) -> None:
+    """Commit a move between pools by assigning a container and its snapshots to the new pool.
+
+    With `container_only`, the snapshot records are deleted instead.
+
+    Raises:
+        NodeError: The move was aborted.
+    """
+    found = expand(tx, id)
+    container = found.container
+    _check_moving(container, operation)
+    driver = tx.get_by_name(POOLS, pool)[1].driver
+    moved = msgspec.structs.replace(
+        container,
+        pool=pool,
+        devices=snapshot_db.with_root_pool(container.devices, found.devices, pool),
+        volume=known_volume_keys(driver, container.volume),
+        phase="created",
+        operation="",
+    )
+    instance_db.put(tx, id, container, moved)
+    if container_only:
+        snapshot_db.delete_all_records(tx, id)
+    else:
+        snapshot_db.change_pool(tx, id, pool)
+    tx.event("container-updated", instance_db.url(container.name))
+
+
+def _check_moving(container: Container, operation: str) -> None:
+    if container.phase != "moving" or container.operation != operation:
+        raise NodeError(f"The move of container '{container.name}' was aborted")
+
+
+def _get(tx: Tx, id: str) -> Container:
+    container = tx.get(CONTAINERS, id)
+    if container is None:
+        raise NotFound
+    return container

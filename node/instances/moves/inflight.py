@@ -1,0 +1,121 @@
+"""Track container migrations and moves in progress, so that a deletion or forced stop can abort them."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError
+
+_SENDER_EXIT_TIMEOUT = 10.0
+"""Seconds to wait for the sending process to exit after the receiver has failed."""
+
+
+class Sender:
+    """Records a failure on the source side of a move. The target sees only a truncated stream, not the cause."""
+
+    def __init__(self) -> None:
+        self._error = ""
+        self._idle = trio.Event()
+        self._idle.set()
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        """Record the error of a block that sends data."""
+        self._idle = idle = trio.Event()
+        try:
+            yield
+        except DriverError as error:
+            self._error = str(error)
+            raise
+        finally:
+            idle.set()
+
+    async def failure(self) -> str:
+        """Wait until sending has stopped, and return its error message, or "" if there is none."""
+        with trio.move_on_after(_SENDER_EXIT_TIMEOUT):
+            await self._idle.wait()
+        return self._error
+
+
+class Transfers:
+    """Registry of the container transfers in progress on this member, by container ID."""
+
+    def __init__(self) -> None:
+        self._incoming: dict[str, trio.CancelScope] = {}
+        self._outgoing: dict[str, trio.CancelScope] = {}
+        self._checkpointing: set[str] = set()
+        self._senders: dict[str, Sender] = {}
+
+    @contextmanager
+    def incoming(self, id: str) -> Iterator[None]:
+        """Register an incoming transfer for the duration of the block.
+
+        Raises:
+            NodeError: The container was deleted during the transfer.
+        """
+        with _registered_scope(self._incoming, id) as scope:
+            yield
+        if scope.cancelled_caught:
+            raise NodeError("The container was deleted while its data was being received")
+
+    @contextmanager
+    def outgoing(self, id: str) -> Iterator[trio.CancelScope]:
+        """Register an outgoing transfer for the block. The yielded cancel scope shows whether it was aborted."""
+        with _registered_scope(self._outgoing, id) as scope:
+            yield scope
+
+    @contextmanager
+    def checkpointing(self, id: str) -> Iterator[None]:
+        """Register a CRIU dump for the duration of the block. The container can stall the dump until it is killed."""
+        self._checkpointing.add(id)
+        try:
+            yield
+        finally:
+            self._checkpointing.discard(id)
+
+    @contextmanager
+    def sender(self, id: str) -> Iterator[Sender]:
+        """Collect the errors of `sending` while the target member of a move fetches a container."""
+        self._senders[id] = sender = Sender()
+        try:
+            yield sender
+        finally:
+            del self._senders[id]
+
+    def sending(self, id: str) -> AbstractContextManager[None]:
+        """Report the error of a block that sends a container's data to the move that is waiting for it, if any."""
+        return self._senders.get(id, Sender()).sending()
+
+    def cancel_incoming(self, id: str) -> bool:
+        """Cancel a container's incoming transfer, and return whether there was one.
+
+        The creation is rolled back unless the transfer has just completed.
+        """
+        return _cancel(self._incoming, id)
+
+    def is_outgoing(self, id: str) -> bool:
+        """Return whether a container is being sent, or checkpointed in order to be sent."""
+        return id in self._outgoing or id in self._checkpointing
+
+    def cancel_outgoing(self, id: str) -> None:
+        """Cancel a container's outgoing transfer, if there is one."""
+        _cancel(self._outgoing, id)
+
+
+@contextmanager
+def _registered_scope(scopes: dict[str, trio.CancelScope], id: str) -> Iterator[trio.CancelScope]:
+    scope = scopes[id] = trio.CancelScope()
+    try:
+        with scope:
+            yield scope
+    finally:
+        del scopes[id]
+
+
+def _cancel(scopes: dict[str, trio.CancelScope], id: str) -> bool:
+    if id not in scopes:
+        return False
+    scopes[id].cancel()
+    return True

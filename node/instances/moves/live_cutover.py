@@ -1,0 +1,81 @@
+"""Source-side cutover of a live migration to another cluster member or server.
+
+The container runs in only one place at a time: here until the target has taken it over, and there afterwards.
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc.criu.images import Pages
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.running.handle import ContainerHandle
+
+logger = structlog.get_logger(__name__)
+
+
+def checkpoint_failure(name: str, cause: DriverError) -> DriverError:
+    """Return the error for a container that CRIU could not checkpoint, with the alternative to a live migration."""
+    return DriverError(
+        f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
+        f'("lxc stop {name}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
+    )
+
+
+def check_not_frozen(live: ContainerHandle) -> None:
+    """Raise NodeError if a container is frozen."""
+    if live.is_frozen:
+        raise NodeError("Container is frozen. Unfreeze or stop it first")
+
+
+@asynccontextmanager
+async def live_cutover(
+    containers: Lifecycle,
+    found: Expanded,
+    live: ContainerHandle,
+    directory: Path | None = None,
+    predumps: Sequence[Pages] = (),
+) -> AsyncIterator[None]:
+    """Checkpoint a running container and keep it frozen while the block transfers it.
+
+    If the block succeeds, the processes are killed without updating the database. If the block or the checkpoint fails,
+    they resume.
+
+    Args:
+        directory: Directory for the checkpoint. Defaults to the container's volume.
+        predumps: Memory pre-dumps taken while the container was running.
+    """
+    check_not_frozen(live)
+    runner, is_written, has_left = containers.runner, False, False
+    live.busy = True
+    try:
+        written = runner.checkpoints.checkpointed(
+            runner.runtime, found.id, live, stop=True, predumps=predumps, directory=directory
+        )
+        with ExitStack() as stack:
+            stack.enter_context(containers.transfers.checkpointing(found.id))
+            async with written, live.running.while_frozen():
+                stack.close()
+                is_written = True
+                yield
+                has_left = True
+    except DriverError as error:
+        if not is_written:
+            raise checkpoint_failure(found.name, error) from None
+        if not has_left:
+            raise
+        logger.warning("killing the source processes of a migrated container", container=found.name, error=str(error))
+        await live.running.kill()
+    finally:
+        live.busy = has_left
+        if directory and not has_left:  # Also on cancellation, which `still` does not handle.
+            with trio.CancelScope(shield=True):
+                await live.running.freeze(False)
+    await live.ended.wait()
+    runner.checkpoints.clear_intent(found.id)

@@ -1,0 +1,59 @@
+"""Transfer a container's files with rsync during a live move between members.
+
+The first passes run while the container is running. The final pass sends the differences while it is frozen.
+Incremental tar was rejected: it relies on timestamps and directory inode numbers, so it missed files renamed during the
+read and data written through mmap.
+"""
+
+from pathlib import Path
+from urllib.parse import quote
+
+import structlog
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import fsutil, rsync
+from lxdnode.node.http.operation_websockets import Socket
+from lxdnode.node.members.peers import Peers
+from lxdnode.node.migration.dial import open_member_websocket
+from lxdnode.node.migration.fs_channel import FilesystemChannel
+
+logger = structlog.get_logger(__name__)
+_FEATURES = frozenset({"xattrs", "delete", "links", "acls"})
+
+
+async def send(volume: Path, socket: Socket, *, is_last: bool) -> None:
+    """Send one rsync pass of a volume to the target member.
+
+    Args:
+        is_last: This is the final pass. The container is frozen and every file is compared by checksum.
+
+    Raises:
+        DriverError: rsync failed. The target sees only a broken connection.
+        NodeError: The connection failed.
+    """
+    try:
+        await rsync.send(volume, FilesystemChannel(socket), features=features(is_last))
+    except DriverError as error:
+        logger.warning("failed to send files for a live move", volume=str(volume), error=str(error))
+        raise
+
+
+async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: bool) -> None:
+    """Receive one rsync pass of a container's volume from another member.
+
+    After a pass that is not the last, the volume is prepared for the next one.
+
+    Raises:
+        DriverError: rsync failed.
+        NodeError: The connection failed.
+    """
+    path = f"/internal/containers/{quote(id, safe='')}/files?last={int(is_last)}"
+    async with peers.connected(member) as stream, open_member_websocket(stream, path) as socket:
+        await rsync.receive(volume, FilesystemChannel(socket), features=features(is_last), list_first=True)
+    if not is_last:
+        await fsutil.prepare_for_rsync(volume)  # Do it now, while the container is still running.
+
+
+def features(is_last: bool) -> frozenset[str]:
+    """Return the rsync features that both members use for a pass."""
+    return _FEATURES | {"checksum"} if is_last else _FEATURES

@@ -1,0 +1,54 @@
+"""Reserve a container's new name across the cluster during a rename or move.
+
+The volume gets the new name before the container record does. Without a reservation, another operation could use that
+name, fail, and delete the volume in its rollback. API requests cannot look up a container by a reserved name.
+"""
+
+from lxdnode.node.errors import AlreadyExists
+from lxdnode.node.instances.records import KIND
+from lxdnode.node.store.tables import NAMES, Tx, View, names_group
+
+_ID_BY_RESERVED_NAME, _RESERVED_NAME_BY_ID = "promised-container", "waiting-container"
+"""Name indexes: from reserved name to container ID, and from container ID to reserved name."""
+
+
+def find_owner(view: View, name: str) -> str | None:
+    """Return the ID of the container that has or has reserved a name, or None."""
+    return view.find(KIND, name) or view.find(_ID_BY_RESERVED_NAME, name)
+
+
+def is_reserved(view: View, name: str) -> bool:
+    """Return whether a name is reserved for a container."""
+    return view.find(_ID_BY_RESERVED_NAME, name) is not None
+
+
+def check_free(view: View, name: str, id: str = "") -> None:
+    """Raise AlreadyExists if a container has this name, or if it is reserved for a container other than `id`."""
+    if view.find(KIND, name) is not None:
+        raise AlreadyExists(f"Name '{name}' already in use")
+    if view.find(_ID_BY_RESERVED_NAME, name) not in (None, id):
+        raise AlreadyExists(f"Name '{name}' already in use: another container is being renamed or moved to it")
+
+
+def reserve(tx: Tx, id: str, name: str) -> None:
+    """Reserve a name for a container, replacing the container's previous reservation.
+
+    Raises:
+        AlreadyExists: The name is in use or reserved for another container.
+    """
+    check_free(tx, name, id)
+    release(tx, id)
+    tx.register_name(_ID_BY_RESERVED_NAME, name, id)
+    tx.register_name(_RESERVED_NAME_BY_ID, id, name)
+
+
+def release(tx: Tx, id: str) -> None:
+    """Release the name that is reserved for a container, if any."""
+    if name := tx.find(_RESERVED_NAME_BY_ID, id):
+        tx.release_name(_ID_BY_RESERVED_NAME, name)
+        tx.release_name(_RESERVED_NAME_BY_ID, id)
+
+
+def containers_with_reservations(view: View) -> set[str]:
+    """Return the IDs of the containers that have a name reservation."""
+    return set(view.raw_records(NAMES.name, names_group(_RESERVED_NAME_BY_ID)))

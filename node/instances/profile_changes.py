@@ -1,0 +1,166 @@
+"""Apply profile changes to the containers that use the profile, on every cluster member.
+
+A profile update waits for the reachable members. Offline members apply the change when they return.
+"""
+
+from dataclasses import replace
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances import db
+from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.instances.root_volume import RootVolumes
+from lxdnode.node.instances.running import preflight
+from lxdnode.node.instances.running.live_update import LiveUpdate
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.profiles.db import containers_using
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.state import Node
+
+logger = structlog.get_logger(__name__)
+_APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0  # The path is kept from the first release.
+_NOT_APPLIED = "The following containers failed to update (profile change still saved):"
+
+
+_SIZES = "profile-sizes"
+"""Kind of the local state files that record the applied root disk size, by profile ID."""
+
+
+class _Size(msgspec.Struct):
+    size: str = ""
+
+
+class ProfileChanges:
+    """Applies profile changes on this member: the root disk size to all containers, the rest to running ones."""
+
+    def __init__(self, node: Node, runner: Runner, data: RootVolumes) -> None:
+        self._node = node
+        self._runner = runner
+        self._root_volumes = data
+        self._applied: dict[str, Profile] = {}
+        """Last applied version of each profile. Both the request and the reconciler deliver each change."""
+        self._in_progress: dict[str, Profile | None] = {}
+        """Newer profile versions that may be partly applied: in progress, failed for a container, or interrupted."""
+
+    def reconciler(self) -> Reconciler:
+        """Return a reconciler for profile changes made on other members or while the daemon was down."""
+        return Reconciler(PROFILES.name, lambda: [id for id, _ in self._node.store.view().all(PROFILES)], self.apply)
+
+    async def apply_everywhere(self, profile: str) -> None:
+        """Apply a changed profile on every reachable member, waiting at most 5 seconds.
+
+        Offline members apply the change when they return.
+
+        Raises:
+            NodeError: Some containers could not be updated. The message lists them.
+        """
+        failed: list[str] = []
+
+        async def apply_on_member(number: int) -> None:
+            try:
+                answer = await self._node.peers.request(number, "POST", _APPLY_PATH, {"profile": profile})
+                answer.metadata()
+            except Unavailable as error:
+                logger.warning(
+                    "member did not confirm that it applied a profile change", member=number, error=str(error)
+                )
+            except NodeError as error:
+                failed.append(str(error))
+
+        async def apply_here() -> None:
+            try:
+                await self.apply(profile, check=True)
+            except NodeError as error:
+                failed.append(str(error))
+
+        with trio.move_on_after(_APPLY_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(apply_here)
+                for number in self._members_with(profile) & self._node.members.reachable() - {self._node.member}:
+                    nursery.start_soon(apply_on_member, number)
+        if failed:
+            raise NodeError("\n".join([_NOT_APPLIED, *failed]))
+
+    def _members_with(self, profile: str) -> set[int]:
+        """Return the IDs of the members that have containers using a profile."""
+        return {container.member for _, container in containers_using(self._node.store.view(), profile)}
+
+    async def apply(self, profile: str, *, check: bool = False) -> None:
+        """Apply the current version of a profile to the local containers that use it.
+
+        Args:
+            check: Also validate the settings that take effect only at a container's next start.
+
+        Raises:
+            NodeError: Some containers could not be updated. The message has one line for each.
+        """
+        # The running containers must be known, to apply changes made while the daemon was down.
+        await self._runner.discovered.wait()
+        lock, record = f"profile:{profile}", self._node.store.view().get(PROFILES, profile)
+        if self._node.locks.holder(lock) and record and record != self._in_progress.get(profile):
+            self._start_updates(profile, record)  # The previous change may be blocked for a long time.
+        async with self._node.locks.hold(lock, "apply"):
+            await self._apply(profile, check)
+
+    def _start_updates(self, profile: str, record: Profile | None) -> dict[str, LiveUpdate]:
+        """Start a live update of each running container that uses a profile, and return the updates by container ID.
+
+        The updates run concurrently, because container root can stall the update of its own container.
+        """
+        self._in_progress[profile] = record
+        ids = (id for id, _container in containers_using(self._node.store.view(), profile))
+        return {id: self._runner.update(id) for id in ids if self._runner.live(id)}
+
+    async def _apply(self, profile: str, check: bool) -> None:
+        view = self._node.store.view()
+        record, failed = view.get(PROFILES, profile), []
+        is_new = record is None or profile in self._in_progress or self._applied.get(profile) != record
+        updates = self._start_updates(profile, record) if is_new else {}
+        size = _root_size(record)
+        is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
+        for id, container in containers_using(view, profile):
+            if container.member != self._node.member:
+                continue
+            try:
+                if check:
+                    db.check_with_profiles(view, id, self._runner.host)
+                    await preflight.check_next_start(self._node, self._runner, id)
+                if is_new:
+                    await self._apply_to(expand(view, id), self._applied.get(profile), updates.get(id))
+                if is_resized:
+                    await self._root_volumes.apply_quota(expand(view, id))
+            except (DriverError, NodeError) as error:
+                failed.append(f" - {container.name}: {error}")
+        if failed:
+            raise NodeError("\n".join(failed))
+        if is_resized:
+            self._save_applied_size(profile, size)
+        if self._in_progress.get(profile) == record:
+            self._in_progress.pop(profile, None)
+        if record is None:
+            self._applied.pop(profile, None)
+        else:
+            self._applied[profile] = record
+
+    async def _apply_to(self, found: Expanded, old: Profile | None, update: LiveUpdate | None) -> None:
+        """Apply a profile change to one container and to its MAAS device. `old` is the previously applied profile."""
+        await (update.wait() if update else self._runner.apply(found.id))
+        self._runner.maas.schedule_sync(found, replace(found, devices=old.devices if old else {}))
+
+    def _save_applied_size(self, profile: str, size: str) -> None:
+        if size:
+            self._node.local_state.put(_SIZES, profile, _Size(size))
+        else:
+            self._node.local_state.delete(_SIZES, profile)
+
+
+def _root_size(profile: Profile | None) -> str:
+    """Return the `size` of a profile's root disk device, or "" if there is none."""
+    disks = profile.devices.values() if profile else ()
+    return next((disk.get("size", "") for disk in disks if is_root(disk)), "")

@@ -1,0 +1,118 @@
+"""Publish a local container or snapshot as an image (`lxc publish`)."""
+
+import platform
+import time
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import metadata
+from lxdnode.drivers.images.architectures import canonical
+from lxdnode.drivers.images.metadata import Metadata
+from lxdnode.drivers.images.pack import pack
+from lxdnode.drivers.linux.idmap import decode
+from lxdnode.node.errors import NodeError
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.files import IncomingImage
+from lxdnode.node.images.images import Images, UploadOptions
+from lxdnode.node.instances.intents import readable
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import View
+
+_DISK_IDMAP_KEY = "volatile.last_state.idmap"
+_NEVER = datetime(1, 1, 1, tzinfo=UTC).timestamp()
+"""Go's zero time. LXD never sets an expiry on a published image, regardless of metadata.yaml."""
+
+
+@dataclass(frozen=True)
+class PublishSource:
+    """The container or snapshot to publish as an image.
+
+    Attributes:
+        name: Container name, or `CONTAINER/SNAPSHOT`.
+        properties: Image properties that replace those in the container's metadata.yaml. None keeps them.
+        compressor: Compression program, `none`, or "" for the server's default.
+    """
+
+    name: str
+    properties: Mapping[str, str] | None
+    compressor: str = ""
+
+
+async def publish(
+    node: Node,
+    storage: Storage,
+    images: Images,
+    source: PublishSource,
+    wanted: UploadOptions,
+    incoming: IncomingImage,
+    requestor: str,
+) -> tuple[str, int]:
+    """Create an image from a stopped local container or a snapshot, and return (fingerprint, size).
+
+    Raises:
+        NodeError: Publishing failed. Messages match LXD's.
+    """
+    container, _, snapshot = source.name.partition("/")
+    id, _container = node.store.view().get_by_name(CONTAINERS, container)
+    async with AsyncExitStack() as locks:
+        with interruptible():
+            await locks.enter_async_context(node.locks.hold("publish", source.name))
+            await locks.enter_async_context(node.locks.hold(id, "publish"))
+        if not snapshot:
+            readable(node, id)
+        found = _find(node.store.view(), id, snapshot)
+        compressor = source.compressor or node.settings.get("images.compression_algorithm")
+        shifted = decode(found.status.volatile.get(_DISK_IDMAP_KEY, ""))
+        try:
+            async with storage.mounted(found.container.pool, found.name) as volume:
+                text = await trio.to_thread.run_sync(_metadata, volume, found, source.properties)
+                with interruptible():
+                    await pack(
+                        volume, text, compressor, lambda block: incoming.write("metadata", block), shifted=shifted
+                    )
+            await incoming.finish()
+        except DriverError as error:
+            raise NodeError(str(error)) from None
+        if incoming.fingerprint in {one for one, _image in image_db.all_images(node.store.view())}:
+            raise NodeError(f"The image already exists: {incoming.fingerprint}")
+        return await images.import_upload(incoming, replace(wanted, times=(time.time(), _NEVER)), requestor)
+
+
+def _find(view: View, id: str, snapshot: str) -> Expanded:
+    """Return the expanded container or snapshot to publish. A running container is rejected."""
+    if snapshot:
+        return snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
+    found = expand(view, id)
+    if found.status.state != STOPPED:
+        raise NodeError("Cannot export a running container as an image")
+    return found
+
+
+def _metadata(volume: Path, found: Expanded, properties: Mapping[str, str] | None) -> bytes:
+    """Return the metadata.yaml for a published image: the container's own or a generated one, with `properties`.
+
+    The container's file comes from an untrusted image, so call this from a worker thread.
+
+    Raises:
+        DriverError: The container's metadata.yaml is invalid.
+    """
+    text = metadata.read_from_volume(volume)
+    if text is not None and properties is None:
+        return text
+    if text is None:
+        architecture = found.container.architecture or canonical(platform.machine())
+        known = Metadata(architecture=architecture, creation_date=int(time.time()))
+    else:
+        known = metadata.decode(text)
+    return metadata.encode(msgspec.structs.replace(known, properties=dict(properties or {})))

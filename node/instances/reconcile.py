@@ -1,0 +1,90 @@
+"""Reconcile the containers running on this member with their database records.
+
+Configuration changes are applied no matter which member wrote them. Containers that another member took over while this
+one was offline are stopped. The shared storage pool has already fenced this host off from their volumes.
+"""
+
+import structlog
+
+from lxdnode.node.instances import name_reservations
+from lxdnode.node.instances.intents import MOVES
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, Container
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+
+logger = structlog.get_logger(__name__)
+
+
+class ContainerReconciler:
+    """Applies container record changes on this member, including those it missed while offline."""
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+        self._node = node
+        self._storage = storage
+        self._containers = containers
+
+    def reconciler(self) -> Reconciler:
+        """Return a reconciler that runs whenever a container record changes on any member."""
+        return Reconciler(CONTAINERS.name, self._ids, self.apply)
+
+    def _ids(self) -> list[str]:
+        """Return the IDs of this member's containers, plus "" to trigger a check for taken-over containers."""
+        return ["", *(id for id, one in self._node.store.view().all(CONTAINERS) if one.member == self._node.member)]
+
+    async def apply(self, id: str) -> None:
+        """Apply a container's record if the container is on this member. Otherwise stop taken-over containers.
+
+        Raises:
+            DriverError: The change could not be applied on the host.
+        """
+        await self._containers.runner.discovered.wait()
+        container = self._node.store.view().get(CONTAINERS, id)
+        # A container that another member took over may still be running here.
+        if container and container.member == self._node.member:
+            await self._containers.runner.apply(id)
+        else:
+            await self._stop_taken_over()
+
+    async def _stop_taken_over(self) -> None:
+        """Stop local containers that another member has taken over, and release their shared volumes.
+
+        This scans the volumes in use rather than the records, because the container may since have been renamed or
+        deleted.
+
+        Raises:
+            DriverError: A volume cannot be released.
+        """
+        for pool, name in self._storage.shared.active_containers():
+            id = name_reservations.find_owner(
+                self._node.store.view(), name
+            )  # A volume is renamed before its record is.
+            if self._may_be_taken_over(id):
+                async with self._node.locks.hold(id or name, "move"):
+                    if self._may_be_taken_over(id) and await self._is_taken_over(id, pool, name):
+                        await self._stop_and_release(pool, name)
+
+    async def _is_taken_over(self, id: str | None, pool: str, name: str) -> bool:
+        """Return whether another member has taken over a shared volume.
+
+        That is so if another member's container record names the volume, or the pool reports that this host lost it. A
+        missing record alone is not enough: the container may keep running here until `lxd-node adopt` recovers it.
+        """
+        container = self._node.store.view().get(CONTAINERS, id) if id else None
+        is_named = container is not None and (container.pool, container.name) == (pool, name)
+        return is_named or await self._storage.shared.is_taken_over(pool, name)
+
+    def _may_be_taken_over(self, id: str | None) -> bool:
+        """Return whether a container does not belong to this member and did not just leave by a normal move."""
+        container = self._node.store.view().get(CONTAINERS, id) if id else None
+        if container is None:
+            return True
+        is_elsewhere = container.member != self._node.member and container.phase == "created"
+        return is_elsewhere and id not in self._node.local_state.names(MOVES)
+
+    async def _stop_and_release(self, pool: str, name: str) -> None:
+        logger.warning("stopping container that another member has taken over", container=name)
+        await self._containers.runner.kill_by_name(name)
+        left = Container(name=name, member=self._node.member, pool=pool)
+        await self._containers.root_volumes.release(left, self._storage.shared.snapshots(pool, name))

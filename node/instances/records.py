@@ -1,0 +1,230 @@
+"""Database records of containers, snapshots and backups.
+
+A container's configuration and its runtime status are separate records. `expand` combines them with its profiles.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.linux.idmap import IdMap, decode
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.store.tables import Record, Table, View
+
+Phase = Literal["pending", "created", "moving", "deleting"]
+"""Lifecycle phase of a container, snapshot or backup.
+
+pending: being created. The name is taken, and the container is shown as stopped and busy.
+
+moving: another member is fetching the data and will take over, unless the source rolls back first.
+
+deleting: the data is about to be removed.
+"""
+KIND = "container"
+STOPPED, RUNNING, FROZEN, ERROR = "Stopped", "Running", "Frozen", "Error"
+STATUS_CODES = {STOPPED: 102, RUNNING: 103, FROZEN: 110, ERROR: 112}
+
+
+class Container(Record, frozen=True):
+    """Database record of a container's configuration, keyed by container ID.
+
+    Attributes:
+        member: ID of the cluster member that holds the container.
+        operation: ID of the operation that is creating or moving the container.
+        incarnation: Incarnation of the daemon that is creating a pending container.
+        config: Local configuration without the `volatile.*` keys, which are in `Status`.
+        devices: Local devices, with pool and network names as the client wrote them.
+        profiles: Profile IDs, in the order in which they apply.
+        pool: Name of the root disk's pool. An update cannot change it.
+        volume: Configuration of the root volume.
+        created_at: Unix timestamp.
+    """
+
+    name: str
+    member: int
+    phase: Phase = "created"
+    operation: str = ""
+    incarnation: int = 0
+    architecture: str = host_architectures()[0]
+    description: str = ""
+    ephemeral: bool = False
+    config: dict[str, str] = {}
+    devices: dict[str, dict[str, str]] = {}
+    profiles: list[str] = []
+    pool: str = ""
+    volume: dict[str, str] = {}
+    volume_description: str = ""
+    created_at: float = 0.0
+
+
+class Allocation(Record, frozen=True):
+    """The addresses chosen for a NIC with an IP filter, by device key (`ipv4.address`), and their network."""
+
+    network: str = ""
+    addresses: dict[str, str] = {}
+
+
+class ScheduleCursor(Record, frozen=True):
+    """The active `snapshots.schedule` of a container, and the Unix time up to which its snapshots have been taken."""
+
+    schedule: str = ""
+    done_until: float = 0.0
+
+
+class Status(Record, frozen=True):
+    """Database record of a container's runtime status, keyed by container ID.
+
+    It is separate from `Container` so that state changes never conflict with configuration edits.
+
+    Attributes:
+        volatile: The `volatile.*` keys.
+        last_used_at: Unix timestamp of the last start, or 0 if never started.
+        stateful: The container is stopped and its volume holds a CRIU checkpoint.
+        allocations: Addresses allocated for IP filters, by device name.
+        schedule: None while no snapshot schedule is active.
+    """
+
+    state: str = STOPPED
+    volatile: dict[str, str] = {}
+    last_used_at: float = 0.0
+    stateful: bool = False
+    allocations: dict[str, Allocation] = {}
+    schedule: ScheduleCursor | None = None
+
+
+class Snapshot(Record, frozen=True):
+    """Database record of a container snapshot, keyed by container ID and snapshot ID.
+
+    The member and pool are those of the container. Times are Unix timestamps.
+
+    Attributes:
+        name: The part of the name after the slash.
+        config: Local configuration, including the `volatile.*` keys.
+        profiles: Profile IDs. They do not prevent a profile's deletion, and deleted profiles are ignored.
+        stateful: The snapshot includes a CRIU checkpoint.
+        volume: Configuration of the root volume. None in snapshots that predate this field.
+        expires_at: 0 for never.
+    """
+
+    name: str
+    phase: Phase = "created"
+    architecture: str = host_architectures()[0]
+    description: str = ""
+    ephemeral: bool = False
+    config: dict[str, str] = {}
+    devices: dict[str, dict[str, str]] = {}
+    profiles: list[str] = []
+    created_at: float = 0.0
+    last_used_at: float = 0.0
+    stateful: bool = False
+    volume: dict[str, str] | None = None
+    volume_description: str = ""
+    expires_at: float = 0.0
+
+
+class Backup(Record, frozen=True):
+    """Database record of a container backup, keyed by container ID and backup ID.
+
+    The tarball is stored on the container's member, in a file named after the backup ID. Times are Unix timestamps.
+    `expires_at` is stored for clients but not enforced.
+    """
+
+    name: str
+    phase: Phase = "created"
+    created_at: float = 0.0
+    expires_at: float = 0.0
+    container_only: bool = False
+    optimized_storage: bool = False
+
+
+CONTAINERS = Table("containers", Container, KIND)
+STATUS = Table("status", Status)
+SNAPSHOTS = Table("snapshots", Snapshot)
+BACKUPS = Table("backups", Backup)
+
+Config = dict[str, str]
+Devices = dict[str, dict[str, str]]
+
+
+@dataclass(frozen=True)
+class Expanded:
+    """A container's records combined with its profiles, read from one database snapshot.
+
+    Attributes:
+        local: Local configuration, including the `volatile.*` keys.
+        profiles: Profile names.
+        config: Expanded configuration.
+        devices: Expanded devices.
+    """
+
+    id: str
+    container: Container
+    status: Status
+    local: Config
+    profiles: list[str]
+    config: Config
+    devices: Devices
+
+    @property
+    def name(self) -> str:
+        """The container's name."""
+        return self.container.name
+
+    @property
+    def effective_devices(self) -> Devices:
+        """The expanded devices, with allocated addresses filled in for IP filters that have no static address."""
+        devices = dict(self.devices)
+        for name, allocation in self.status.allocations.items():
+            nic = devices.get(name, {})
+            if (nic.get("network") or nic.get("parent")) == allocation.network:
+                needed = (key for key in allocation.addresses if is_true(nic.get(IP_FILTERS[key])))
+                devices[name] = {key: allocation.addresses[key] for key in needed} | nic
+        return devices
+
+    @property
+    def idmap(self) -> IdMap:
+        """The ID map for the container's next start. It is empty for a privileged container."""
+        return decode(self.status.volatile.get("volatile.idmap.next", ""))
+
+
+def check_created(container: Container) -> None:
+    """Raise NodeError while a container is being created, moved or deleted."""
+    if container.phase == "moving":
+        raise NodeError("Container is busy running a move operation")
+    if container.phase != "created":
+        raise NodeError(f"Container '{container.name}' is being created or deleted")
+
+
+def expand(view: View, id: str) -> Expanded:
+    """Return a container with its profiles applied.
+
+    Raises:
+        NotFound: The container does not exist.
+    """
+    container = view.get(CONTAINERS, id)
+    if container is None:
+        raise NotFound
+    status = view.get(STATUS, id) or Status()
+    found = [profile for one in container.profiles if (profile := view.get(PROFILES, one)) is not None]
+    local = container.config | status.volatile
+    config, devices = overlay(found, local, container.devices)
+    return Expanded(id, container, status, local, [profile.name for profile in found], config, devices)
+
+
+def overlay(
+    profiles: list[Profile], config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]
+) -> tuple[Config, Devices]:
+    """Merge profiles and local settings into the expanded configuration and devices.
+
+    Later profiles override earlier ones, and local settings override all. A device is replaced as a whole.
+    """
+    expanded: Config = {}
+    expanded_devices: Devices = {}
+    for profile in profiles:
+        expanded |= profile.config
+        expanded_devices |= profile.devices
+    return expanded | dict(config), expanded_devices | {name: dict(entry) for name, entry in devices.items()}

@@ -1,0 +1,98 @@
+"""Rename containers on this member.
+
+A rename reserves the new name, renames the volumes and then updates the record. The reservation is always released
+eventually. The caller must hold the container's lock.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances import db, name_reservations
+from lxdnode.node.instances.intents import VOLUMES, check_name_unused
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Expanded
+from lxdnode.node.instances.root_volume import RootVolumes
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+
+
+class Renames:
+    """Renames containers and recovers interrupted renames.
+
+    Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, runner: Runner, data: RootVolumes) -> None:
+        self._node = node
+        self._runner = runner
+        self._root_volumes = data
+        self._in_progress: set[str] = set()
+        """IDs of the containers that are being renamed."""
+
+    async def rename(self, found: Expanded, new: str, requestor: str) -> None:
+        """Rename a stopped container, along with its volume and logs."""
+        if self._runner.live(found.id) is not None:  # Its start may not be recorded in the database yet.
+            raise NodeError(db.RENAME_RUNNING_ERROR)
+        self._node.store.dry_run(lambda tx: db.rename(tx, found.id, new))
+        for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, found.id)):
+            await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
+        self._in_progress.add(found.id)
+        try:
+            await self._rename(found, new, requestor)
+        # Not on cancellation: the volume may keep the new name until the next daemon process recovers it.
+        except Exception:
+            self._in_progress.discard(found.id)
+            with suppress(Unavailable):
+                await self._node.retry_queue.run_or_enqueue(self._release, found.id)
+            raise
+        finally:
+            self._in_progress.discard(found.id)
+
+    async def _rename(self, found: Expanded, new: str, requestor: str) -> None:
+        id, old, pool = found.id, found.name, found.container.pool
+        write = partial(self._node.store.transact, requestor=requestor, request=f"rename container {old}")
+        await write(
+            partial(name_reservations.reserve, id=id, name=new), undo=Rollback()
+        )  # The client waits for the outcome.
+        check_name_unused(self._node.local_state, id, pool, new)
+        async with Rollback() as undo:
+            undo.add(f"rename the volume back to {old}", self._root_volumes.recover_rename, id)
+            await self._root_volumes.rename(id, pool, old, new)
+            renamed = replace(found, container=msgspec.structs.replace(found.container, name=new))
+            async with self._runner.maas.changing(found, renamed):
+                await write(partial(db.rename, id=id, new=new), undo=undo)
+        self._root_volumes.clear_intent(id)
+
+    async def retry_rollback(self, id: str) -> None:
+        """Retry the rollback of a failed rename. The caller must hold the container's lock."""
+        if self._node.ready.is_set() and self._runner.live(id) is None and self._root_volumes.has_pending_rename(id):
+            await self._root_volumes.recover_rename(id)
+            with suppress(Unavailable):
+                await self._node.retry_queue.run_or_enqueue(self._release, id)
+
+    async def recover(self) -> None:
+        """Release name reservations left by a previous daemon process, once their volumes have been recovered."""
+        for id in name_reservations.containers_with_reservations(self._node.store.view()) - {
+            *self._node.local_state.names(VOLUMES)
+        }:
+            with log_recovery_errors(container=id):
+                await self._node.retry_queue.run_or_enqueue(self._release, id)
+
+    async def _release(self, id: str) -> None:
+        """Release a container's name reservation, unless a move, a later rename or a volume still needs it."""
+
+        def release(tx: Tx) -> None:
+            found = tx.get(CONTAINERS, id)
+            is_needed = id in self._in_progress or self._root_volumes.has_pending_rename(id)
+            if found and found.member == self._node.member and found.phase != "moving" and not is_needed:
+                name_reservations.release(tx, id)
+
+        await self._node.store.transact(
+            release, requestor=f"member:{self._node.member}", request="release name reservation"
+        )

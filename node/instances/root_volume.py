@@ -1,0 +1,316 @@
+"""Manage a container's local data: its root volume, symlink and logs.
+
+Each change writes an intent record first, so that it can be completed or rolled back after a crash. This module does
+not write to the database.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import msgspec
+import trio
+
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import archive, fsutil
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import intents, name_reservations, source
+from lxdnode.node.instances.backups.files import remove as remove_backups
+from lxdnode.node.instances.intents import VOLUMES, SnapshotIntent, VolumeIntent
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.instances.source import ContainerSource
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+
+
+def root_size(found: Expanded) -> str:
+    """Return the `size` of a container's root disk device, or "" if it is unlimited."""
+    return root_disk(found.devices)[1].get("size", "")
+
+
+class RootVolumes:
+    """Root volumes and related local data of this member's containers.
+
+    Methods are safe to retry, and raise DriverError or NodeError.
+    """
+
+    def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
+        self._node = node
+        self._storage = storage
+        self._runner = runner
+
+    def clear_intent(self, id: str) -> None:
+        """Delete a container's volume intent record after the work has completed or been rolled back."""
+        self._node.local_state.delete(VOLUMES, id)
+
+    async def create(self, found: Expanded, origin: ContainerSource) -> tuple[Snapshot, ...]:
+        """Create a container's root volume from its source, and return the snapshots created with it.
+
+        The caller must call `clear_intent` afterwards.
+
+        Raises:
+            NodeError: An orphaned volume with this name exists. Orphaned volumes are never deleted automatically.
+        """
+        container = found.container
+        volume = Volume(Kind.CONTAINER, found.name)
+        driver = self._storage.driver(container.pool)
+        if await driver.has_volume(volume):
+            raise NodeError(
+                f"Cannot create container {found.name}: an orphaned volume with that name exists. Move "
+                f"{driver.location(volume)} away"
+            )
+        with interruptible():
+            created_snapshots = await _source_snapshots(origin, container.pool)
+        snapshots = tuple(snapshot.name for snapshot in created_snapshots)
+        for snapshot in snapshots:
+            await self._storage.snapshots.check_no_orphan(container.pool, found.name, snapshot)
+        self._node.local_state.put(
+            VOLUMES, found.id, VolumeIntent("create", container.pool, found.name, snapshots=snapshots)
+        )
+        if (paths := self._runner.paths(found.name)).logs.exists():
+            await trio.to_thread.run_sync(paths.remove_logs)
+        async with Rollback() as undo:
+            undo.add("delete the intent record", self.clear_intent, found.id)
+            undo.add(f"remove {volume}", self.remove, container, snapshots)
+            # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
+            # containers.
+            with nullcontext() if isinstance(origin, source.ImageSource) else interruptible():
+                await self._fill(found, origin)
+            if root_size(found):  # A new volume has no quota that would need to be cleared.
+                await self.apply_quota(found)
+        return created_snapshots
+
+    async def _fill(self, found: Expanded, origin: ContainerSource) -> None:
+        storage, pool, name, size = self._storage, found.container.pool, found.name, root_size(found)
+        match origin:
+            case source.CopySource():
+                await self._copy(pool, name, size, origin)
+            case source.SnapshotSource(id=id, snapshot=snapshot):
+                async with self._node.locks.hold(id, "copy"):
+                    copied = intents.current(self._node, id)
+                    snapshot_db.find(self._node.store.view(), id, snapshot)  # It may have been deleted meanwhile.
+                    await storage.snapshots.copy_to_container(pool, name, copied.pool, copied.name, snapshot, size)
+            case source.MigrationSource():
+                await origin.sink.fill(pool, name, size)
+            case source.BackupSource():
+                await self._unpack(pool, name, size, origin)
+            case source.ImageSource():
+                await storage.create_container(pool, name, image=origin.fingerprint, size=size)
+            case _:
+                path = await storage.create_container(pool, name, size=size)
+                await trio.Path(path / "rootfs").mkdir(mode=0o755)
+                await fsutil.sync_directories(path)
+
+    async def _copy(self, pool: str, name: str, size: str, origin: source.CopySource) -> None:
+        """Copy a container's volume and snapshots, possibly into another pool."""
+        snapshots = [snapshot.name for snapshot in origin.snapshots]
+        async with self._node.locks.hold(origin.id, "copy"):
+            copied = intents.readable(self._node, origin.id)
+            freeze = freezer_for(self._runner.live(origin.id))
+            await self._storage.copy_container(pool, name, copied, snapshots, size, freeze)
+
+    async def _unpack(self, pool: str, name: str, size: str, origin: source.BackupSource) -> None:
+        if origin.backend:
+            saved = [snapshot.name for snapshot in origin.snapshots]
+            await self._storage.unpack_container(pool, name, origin.path, origin.backend, saved, origin.inner, size)
+            return
+        unpack = partial(archive.unpack, origin.path)
+        await self._storage.fill_container(pool, name, partial(unpack, archive.CONTAINER), size)
+        for snapshot in origin.snapshots:
+            fill = partial(unpack, f"{archive.SNAPSHOTS}/{snapshot.name}")
+            await self._storage.snapshots.fill(pool, name, snapshot.name, fill, size)
+
+    @contextmanager
+    def resizing(self, found: Expanded, wanted: Mapping[str, Any]) -> Iterator[None]:
+        """Keep a resize intent record during the block if the update in `wanted` can change the root disk size.
+
+        The database is updated before the volume, so a crash in between needs recovery.
+        """
+        if (wanted["devices"], wanted["profiles"]) == (found.container.devices, found.profiles):
+            yield
+            return
+        if self.has_pending_rename(found.id):  # A container has only one volume intent record.
+            raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
+        self._node.local_state.put(VOLUMES, found.id, VolumeIntent("resize", found.container.pool, found.name))
+        try:
+            yield
+        finally:
+            self.clear_intent(found.id)
+
+    async def apply_quota(self, found: Expanded) -> None:
+        """Apply the `size` of a container's root disk device as the volume's quota."""
+        await self.set_quota(found.container, root_size(found))
+
+    async def set_quota(self, container: Container, size: str) -> None:
+        """Set the root volume's quota. The size is not enforced if the storage driver has no quota support."""
+        driver = self._storage.driver(container.pool)
+        if driver.capabilities.quotas:
+            await driver.set_quota(Volume(Kind.CONTAINER, container.name, container.volume), parse_size(size))
+
+    async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
+        """Delete a container's local data and the named snapshots. Its logs are kept until they expire."""
+        await self._storage.delete_container(container.pool, container.name, snapshots)
+        await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.name)
+
+    async def acquire_shared(self, container: Container, snapshots: Iterable[str]) -> None:
+        """Activate on this host the volumes of a container in a shared pool that another member was using."""
+        storage, pool, name = self._storage, container.pool, container.name
+        await storage.shared.acquire(pool, name, snapshots)
+        storage.link(name, storage.container_path(pool, name))
+        storage.snapshots.link(pool, name)
+
+    async def release(self, container: Container, snapshots: Iterable[str]) -> None:
+        """Remove the local data of a container that now belongs to another member.
+
+        Volumes in a shared pool are kept.
+        """
+        if self._storage.shared.is_shared(container.pool):
+            await self._storage.shared.release(container.pool, container.name, snapshots)
+            self._storage.unlink(container.name)
+            self._storage.snapshots.link(container.pool, container.name)
+            await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.name)
+        else:
+            await self.remove(container, snapshots)
+
+    async def remove_all(self, id: str, container: Container) -> None:
+        """Delete a container's local data, including all snapshots and backups."""
+        remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
+        await self.remove(container, self.snapshot_names(id))
+        self._runner.rootfs_shifter.clear_intent(id)
+
+    async def copy_to_pool(self, found: Expanded, pool: str, snapshots: Iterable[str]) -> None:
+        """Copy a stopped container's volume and the named snapshots to another pool."""
+        container, size = found.container, root_size(found)
+        await self._storage.copy_container(pool, found.name, container, list(snapshots), size)
+        await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
+
+    async def sync_to_disk(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+        """Flush a container's volumes to disk before the source is deleted, so a power loss cannot lose both copies."""
+        storage = self._storage
+        async with storage.snapshots.mounted(pool, name, snapshots) as paths:
+            await fsutil.sync(storage.container_path(pool, name), *paths.values())
+
+    async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Container) -> None:
+        """Delete the volumes named `name` from a pool that the container is not in, and restore its symlinks."""
+        await self._storage.delete_container(pool, name, snapshots)
+        self._storage.link(container.name, self._storage.container_path(container.pool, container.name))
+        self._storage.snapshots.link(container.pool, container.name)
+
+    def snapshot_names(self, id: str) -> list[str]:
+        """Return the names of a container's snapshots in any phase, oldest first."""
+        found = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
+        return [snapshot.name for snapshot in sorted(found, key=lambda snapshot: snapshot.created_at)]
+
+    async def rename(self, id: str, pool: str, old: str, new: str) -> None:
+        """Rename a container's volumes and logs, unless they already have the new name.
+
+        The caller must call `clear_intent` afterwards.
+        """
+        self._node.local_state.put(VOLUMES, id, VolumeIntent("rename", pool, old, new))
+        await self._storage.rename_container(pool, old, new)
+        for snapshot in self.snapshot_names(id):
+            await self._storage.snapshots.rename(pool, (old, snapshot), (new, snapshot))
+        await trio.to_thread.run_sync(self._runner.rename, old, new)
+
+    def has_pending_rename(self, id: str) -> bool:
+        """Return whether a container has an intent record for an unfinished rename."""
+        intent = self._node.local_state.get(VOLUMES, id, VolumeIntent)
+        return intent is not None and intent.work == "rename"
+
+    async def recover_rename(self, id: str) -> None:
+        """Recover an interrupted rename by giving the volumes and logs the name in the database.
+
+        The intent record is kept until this succeeds.
+        """
+        if (intent := self._node.local_state.get(VOLUMES, id, VolumeIntent)) and intent.work == "rename":
+            await self._recover_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
+            self.clear_intent(id)
+
+    async def recover_snapshot_rename(self, id: str) -> None:
+        """Recover an interrupted snapshot rename by giving the snapshot volume the name in the database."""
+        intent = self._node.local_state.get(intents.SNAPSHOTS, id, SnapshotIntent)
+        if intent is None or intent.work != "rename":
+            return
+        view = self._node.store.view()
+        owner, snapshot = view.get(CONTAINERS, intent.container), view.get(SNAPSHOTS, id, intent.container)
+        if owner is not None and snapshot is not None:
+            old, new = intent.names
+            wrong = new if snapshot.name == old else old
+            if wrong not in self.snapshot_names(intent.container):
+                await self._storage.snapshots.recover_rename(
+                    owner.pool, (owner.name, wrong), (owner.name, snapshot.name)
+                )
+        self._node.local_state.delete(intents.SNAPSHOTS, id, durably=True)
+
+    async def recover(self) -> list[str]:
+        """Recover volume operations that a daemon crash interrupted.
+
+        Creations are rolled back. Renames, deletions and resizes are completed.
+
+        Returns:
+            The IDs of the containers whose records must now be deleted.
+        """
+        view = self._node.store.view()
+        for id, intent in list(self._node.local_state.all(VOLUMES, VolumeIntent)):
+            with log_recovery_errors(container=id):
+                await self._recover_intent(id, intent, view.get(CONTAINERS, id))
+                self.clear_intent(id)
+        mine = [(id, one) for id, one in view.all(CONTAINERS) if one.member == self._node.member]
+        gone = [id for id, container in mine if container.phase == "pending"]
+        for id, container in mine:
+            if container.phase == "deleting":
+                with log_recovery_errors(container=id):
+                    async with self._node.locks.hold(id, "delete"):
+                        # Otherwise a client has deleted it, and the name may have been reused.
+                        if self._node.store.view().get(CONTAINERS, id):
+                            await self.remove_all(id, container)
+                            gone.append(id)
+        return gone
+
+    async def _recover_intent(self, id: str, intent: VolumeIntent, container: Container | None) -> None:
+        if intent.work == "rename" and container is not None and container.pool == intent.pool:
+            wrong = intent.new if container.name == intent.name else intent.name
+            if not self._is_claimed(id, intent.pool, wrong):
+                await self._storage.recover_rename(intent.pool, wrong, container.name, self.snapshot_names(id))
+                await trio.to_thread.run_sync(self._runner.rename, wrong, container.name)
+        elif intent.work == "create" and (container is None or container.phase == "pending"):
+            await self._remove_unless_name_reused(id, intent)
+        elif intent.work == "resize" and container is not None:
+            await self.apply_quota(expand(self._node.store.view(), id))
+
+    def _is_claimed(self, id: str, pool: str, name: str) -> bool:
+        """Return whether a volume name may belong to another container.
+
+        The old name can be reused as soon as a rename is committed.
+        """
+        view = self._node.store.view()
+        other = name_reservations.find_owner(view, name)
+        owner = view.get(CONTAINERS, other) if other and other != id else None
+        if owner is None or owner.pool != pool:
+            return False
+        return owner.member == self._node.member or self._storage.shared.is_shared(pool)
+
+    async def _remove_unless_name_reused(self, id: str, intent: VolumeIntent) -> None:
+        """Delete the volumes of an interrupted creation, unless another container has taken the name since."""
+        if name_reservations.find_owner(self._node.store.view(), intent.name) in (None, id):
+            made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
+            await self.remove(made, intent.snapshots)
+
+
+async def _source_snapshots(origin: ContainerSource, pool: str) -> tuple[Snapshot, ...]:
+    """Return the snapshots that are created together with the container from its source."""
+    match origin:
+        case source.MigrationSource():
+            return await origin.sink.meet(pool)
+        case source.CopySource() | source.BackupSource():
+            return origin.snapshots
+    return ()

@@ -1,0 +1,175 @@
+"""Keep two running containers from using the same IP or MAC address on one bridge.
+
+Stopped containers may share an address, as a copy does with its original. The one that runs first holds it."""
+
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+
+import msgspec
+import structlog
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc.config_file import Nic
+from lxdnode.drivers.network import fan, keys
+from lxdnode.node.instances import allocations, validation
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, Expanded, expand
+from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.networks import db as network_db
+from lxdnode.node.networks import used_by
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+
+logger = structlog.get_logger(__name__)
+Addresses = Mapping[tuple[str, str], used_by.Nic]
+"""Maps (bridge, IP or MAC address) to the NIC that has the address."""
+
+
+class AddressGuard:
+    """Allocates and reserves the addresses of this member's containers.
+
+    Conflicts are raised as DriverError, like any other failure to start a device."""
+
+    def __init__(
+        self, node: Node, networks: Networks, reports: StatusWriter, live: Mapping[str, ContainerHandle]
+    ) -> None:
+        self._node = node
+        self._networks = networks
+        self._reports = reports
+        self._live = live
+        self._reserved: list[tuple[str, Addresses]] = []
+        """(container ID, addresses) for each start or device change in progress."""
+
+    def held(self) -> dict[tuple[str, str], str]:
+        """Return the ID of the container that holds each (bridge, address) on this member."""
+        return {address: id for id, addresses in self._holders() for address in addresses}
+
+    def _holders(self) -> list[tuple[str, Addresses]]:
+        # Use the attached NICs, not the configured ones: a profile can give a container an address that it never gets.
+        return [*((id, _addresses(_attached_nics(live))) for id, live in self._live.items()), *self._reserved]
+
+    async def allocate(self, id: str, *, in_use: bool) -> Expanded:
+        """Allocate the addresses that a container's IP filters need, and return the container.
+
+        A quorum is needed only if an address changes. For `in_use`, see `allocations.allocate`."""
+        found = expand(self._node.store.view(), id)
+        names = {nic.parent for nic, _keys in allocations.nics_needing_addresses(found)}
+        if not names:
+            return found
+        servers = {name: server for name in names if (server := await self._networks.dhcp_server(name))}
+        allocate = partial(allocations.allocate, id=id, servers=servers, in_use=in_use)
+        allocate(tx := Tx(self._node.log.state))
+        if not tx.is_empty:
+            await self._reports.transact(f"allocate addresses for container {found.name}", allocate)
+        return expand(self._node.store.view(), id)
+
+    def check_start(self, found: Expanded) -> None:
+        """Raise NodeError or DriverError if a container could not start with its addresses now."""
+        validation.check_start(self._node.store.view(), found)
+        self._check(found, _addresses(used_by.nics_of(found)))
+
+    @asynccontextmanager
+    async def starting(self, found: Expanded) -> AsyncIterator[None]:
+        """Reserve a container's addresses while it starts."""
+        validation.check_start(self._node.store.view(), found)
+        for reason in validation.unserved_addresses(self._node.store.view(), found):
+            logger.warning("static address has no effect", container=found.name, reason=reason)
+        wanted = _addresses(used_by.nics_of(found))
+        with self._reserve(found, wanted):
+            conflicts = dict(self._remote_conflicts(found, wanted))
+            if not conflicts or instance_db.is_running(self._node.store.view(), found.id):
+                yield
+                return
+            try:
+                announce = partial(_announce_start, id=found.id, wanted=wanted, conflicts=conflicts)
+                await self._reports.transact(f"reserve the addresses of container {found.name}", announce)
+                yield
+            except Exception:
+                await self._reports.report_exited(found.id)
+                raise
+
+    @contextmanager
+    def changing(self, found: Expanded, live: ContainerHandle) -> Iterator[None]:
+        """Reserve the addresses that a running container gains while its devices change."""
+        present = _addresses(_attached_nics(live))
+        wanted = _addresses(used_by.nics_of(found))
+        with self._reserve(found, {address: nic for address, nic in wanted.items() if address not in present}):
+            yield
+
+    @contextmanager
+    def _reserve(self, found: Expanded, wanted: Addresses) -> Iterator[None]:
+        # No await between the check and the reservation, so only one of two concurrent starts passes.
+        self._check(found, wanted)
+        self._reserved.append(reservation := (found.id, wanted))
+        try:
+            yield
+        finally:
+            self._reserved.remove(reservation)
+
+    def _check(self, found: Expanded, wanted: Addresses) -> None:
+        if not wanted:
+            return
+        for id, addresses in self._holders():
+            if id != found.id:
+                _check_no_overlap(wanted, addresses)
+        for id, addresses in self._remote_conflicts(found, wanted):
+            if instance_db.is_running(self._node.store.view(), id):
+                _check_no_overlap(wanted, addresses)
+
+    def _remote_conflicts(self, found: Expanded, wanted: Addresses) -> Iterator[tuple[str, Addresses]]:
+        """Yield the containers of other members that have one of these addresses on a network that spans members."""
+        view = self._node.store.view()
+        shared = {address for address in wanted if _spans_members(view, address[0])}
+        for id, container in view.all(CONTAINERS) if shared else ():
+            if container.member != self._node.member and id != found.id:
+                addresses = _addresses(used_by.nics_of(expand(view, id)))
+                if overlap := {address: nic for address, nic in addresses.items() if address in shared}:
+                    yield id, overlap
+
+
+def _announce_start(tx: Tx, id: str, wanted: Addresses, conflicts: Mapping[str, Addresses]) -> None:
+    """Record a container as running before it starts, unless a container with a conflicting address is running.
+
+    If two members try this at once, one gets a transaction conflict and then sees the other's container running. A
+    separate claim was rejected because it would need its own cleanup after a crash.
+    """
+    for rival, addresses in conflicts.items():
+        if instance_db.is_running(tx, rival):
+            _check_no_overlap(wanted, addresses)
+    tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, state=RUNNING))
+
+
+def _check_no_overlap(wanted: Addresses, held: Addresses) -> None:
+    for key, nic in wanted.items():
+        if key in held:
+            kind = "MAC" if key[1] == nic.hwaddr else "IP"
+            raise DriverError(
+                f'Failed start validation for device "{nic.device}": {kind} address "{key[1]}" already defined on '
+                f"another NIC, of {held[key].container}. Stop that container or change the address"
+            )
+
+
+def _addresses(nics: Iterable[used_by.Nic]) -> Addresses:
+    bridged = (nic for nic in nics if nic.type == "bridged")
+    return {(nic.parent, address): nic for nic in bridged for address in (nic.ipv4, nic.ipv6, nic.hwaddr) if address}
+
+
+def _attached_nics(live: ContainerHandle) -> Iterator[used_by.Nic]:
+    for name, plugged in live.attached_devices.items():
+        for part in plugged.parts:
+            if isinstance(part, Nic) and (nic := used_by.describe(live.running.name, name, plugged.entry, part.hwaddr)):
+                yield nic
+
+
+def _spans_members(view: View, bridge: str) -> bool:
+    """Return whether the bridges of this name on different members may be one network segment."""
+    id = network_db.find_id(view, bridge)
+    network = view.get(NETWORKS, id) if id else None
+    if network is None:
+        return True  # An unmanaged bridge usually leads to the LAN.
+    has_uplink = any(part.config.get("bridge.external_interfaces") for part in network.parts.values())
+    return has_uplink or fan.is_fan(network.config) or bool(keys.tunnels(network.config))

@@ -1,0 +1,445 @@
+"""Set up container devices at start, and hotplug them while the container runs.
+
+This module compares the attached devices with the configured ones and orders the changes. Code for specific device
+types is in the device drivers.
+"""
+
+import struct
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.devices import cleanup
+from lxdnode.drivers.devices.device import Device, DeviceContext, Part
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.nic import hotplug
+from lxdnode.drivers.devices.proxy import supervisor
+from lxdnode.drivers.devices.proxy.forkproxy import Forward
+from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.idmap import IdMap, has_map, supports_idmapped_mount
+from lxdnode.drivers.lxc import checkpoint, config_file, mounts, staging_mount
+from lxdnode.drivers.lxc.blocking_io import run_blocking
+from lxdnode.drivers.lxc.config_file import Mount, Nic
+from lxdnode.drivers.lxc.containers import Runtime
+from lxdnode.drivers.lxc.procfs import idmap_of
+from lxdnode.drivers.storage.base import POOLS
+from lxdnode.node.errors import NotFound, error_message
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices
+from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
+from lxdnode.node.instances.volatile import device_keys
+from lxdnode.node.storage.instance_volumes import Storage
+
+logger = structlog.get_logger(__name__)
+ShiftVolumes = Callable[[str, Iterable[Mapping[str, str]], IdMap], AbstractAsyncContextManager[None]]
+_PROXY_RESTART_DELAY = 0.5
+"""Seconds to wait before restarting a proxy process that died immediately."""
+
+
+class DeviceManager:
+    """Attaches devices to this member's containers and detaches them."""
+
+    def __init__(
+        self, directory: Path, storage: Storage, runtime: Runtime, nursery: trio.Nursery, shift_volumes: ShiftVolumes
+    ) -> None:
+        """Initialize the device manager.
+
+        Args:
+            directory: The member's state directory.
+            nursery: Nursery for the tasks that supervise proxy processes.
+            shift_volumes: Context manager that shifts custom volumes to a container's ID map.
+        """
+        self._shift_volumes = shift_volumes
+        self._directory = directory
+        self._storage = storage
+        self._runtime = runtime
+        self._nursery = nursery
+
+    def prepare(self, found: Expanded) -> dict[str, AttachedDevice]:
+        """Create the host-side resources for the devices of a container that is about to start.
+
+        This call blocks and may raise DriverError.
+        """
+        attached: dict[str, AttachedDevice] = {}
+        for plug in self._device_requests(found, bool(found.idmap)):
+            attached[plug.name] = AttachedDevice(dict(plug.entry), _start(plug))
+        if not is_false(found.config.get("security.devlxd")):
+            attached[DEVLXD] = self._devlxd_device(found)
+        return attached
+
+    async def post_start(self, found: Expanded, live: ContainerHandle) -> None:
+        """Finish the device setup that LXC does not do at start, such as proxies and limits.
+
+        As in LXD, a limit that cannot be set does not fail a start, although it fails an update.
+
+        Raises:
+            DriverError: A proxy could not be started.
+        """
+        await live.hold_network_namespace()
+        for plug in self._device_requests(found, False):
+            if plug.name not in live.attached_devices:
+                continue  # It has just appeared on the host.
+            parts = live.attached_devices[plug.name].parts
+            for part in parts:
+                if isinstance(part, Forward):
+                    await self._start_proxy(live, plug.name, part)
+            try:
+                for part in parts:
+                    if isinstance(part, Nic):
+                        await trio.to_thread.run_sync(hotplug.fix_checksum_offload, part, live.running.init)
+                await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
+            except DriverError as error:
+                logger.warning("failed to set device limits", container=found.name, device=plug.name, error=str(error))
+
+    async def reattach(self, live: ContainerHandle) -> None:
+        """Resume supervising the devices of a container that a previous daemon process started."""
+        await live.hold_network_namespace()
+        for name, attached in live.attached_devices.items():
+            for part in attached.parts:
+                if isinstance(part, Forward):
+                    self._nursery.start_soon(self._supervise_proxy, live, name, part)
+
+    async def reconcile(self, found: Expanded, live: ContainerHandle) -> None:
+        """Attach, detach and update devices so that a running container matches its configuration.
+
+        Raises:
+            DriverError: A device change failed and was rolled back. Earlier changes are kept.
+        """
+        pid = live.running.init.pid
+        is_mapped = await run_blocking(
+            live.running.init, has_map, pid
+        )  # Avoid the threads that may be blocked on its mounts.
+        wanted = {plug.name: plug for plug in self._device_requests(found, is_mapped)}
+        try:
+            await self._detach_obsolete(found, live, {name: plug.entry for name, plug in wanted.items()})
+            for name, plug in wanted.items():
+                _check_not_ended(live)
+                if name not in live.attached_devices:
+                    # Use the current ID map. An update may have changed the one for the next start.
+                    with _as_device_error(name):
+                        idmap = await run_blocking(pid, idmap_of, live.running.init) if plug.path else ()
+                    async with self._shift_volumes(found.id, [plug.entry], idmap):
+                        await self._attach(found, live, plug)
+                elif dict(plug.entry) != live.attached_devices[name].entry:
+                    await self._update_in_place(live, plug)
+                elif DEVICE_TYPES[plug.entry["type"]].matches_many:
+                    await self._sync_matching_nodes(found, live, plug)
+            await self._reconcile_devlxd(found, live)
+        finally:
+            live.save_attached_devices(self._paths(found).attached_devices)
+
+    async def detach_unconfigured(self, found: Expanded, live: ContainerHandle) -> None:
+        """After a failed update, detach the devices that are no longer configured, as far as possible."""
+        live.desired_devices = {name: entry for name, entry in live.desired_devices.items() if name in found.devices}
+        with suppress(DriverError):  # The failed update already reports an error.
+            await self._detach_obsolete(found, live, found.devices)
+        live.save_attached_devices(self._paths(found).attached_devices)
+
+    async def post_stop(self, live: ContainerHandle) -> None:
+        """Clean up the devices of a container that has exited.
+
+        A veth with a configured `host_name` is deleted immediately. Otherwise the kernel keeps it while a connection
+        lingers, and the next start needs the name.
+        """
+        namespace = "" if live.network is None else f"/proc/self/fd/{live.network}"
+        for nic in (part for one in live.attached_devices.values() for part in one.parts if isinstance(part, Nic)):
+            # A NIC that liblxc returned may have the same name as one still in the namespace.
+            if nic.type == "phys" and not nic.token:
+                with suppress(DriverError):  # This is retried below, and a failure is logged there.
+                    await trio.to_thread.run_sync(hotplug.restore, nic)
+        for one in live.attached_devices.values():
+            for part in (part for part in one.parts if isinstance(part, Nic)):
+                if namespace or (part.type == "veth" and "host_name" in one.entry):
+                    with _log_detach_failure(live.running.name):
+                        await trio.to_thread.run_sync(hotplug.detach, part, namespace)
+        live.release_network_namespace()
+        await trio.to_thread.run_sync(self.clean, live.running.name)
+
+    def clean(self, name: str) -> None:
+        """Remove the host-side device resources of a stopped container. This call blocks."""
+        paths = ContainerPaths(self._directory, name)
+        staging_mount.clear(paths.stage)
+        attached = load_attached_devices(paths.attached_devices).values()
+        for entry, part in ((one.entry, part) for one in attached for part in one.parts if isinstance(part, Nic)):
+            # Delete the veth before its filter: liblxc deletes only those it created. A configured name may have been
+            # reused.
+            if part.type == "veth" and not entry.get("host_name") and hotplug.exists(part.host_name):
+                with suppress(DriverError):  # It has just disappeared with its network namespace.
+                    hotplug.remove(part.host_name)
+            with _log_detach_failure(name):
+                hotplug.restore(part)
+        cleanup.remove(paths.devices)
+        paths.remove_runtime_state()
+
+    def clean_all(self, running: Collection[str]) -> set[str]:
+        """Remove device resources left by a daemon crash, for all containers not named in `running`. This call blocks.
+
+        Returns:
+            The names of the containers whose start was interrupted.
+        """
+        directory, begun = self._directory / "devices", set[str]()
+        for path in directory.iterdir() if directory.is_dir() else ():
+            if path.name not in running:
+                paths = ContainerPaths(self._directory, path.name)
+                try:
+                    if paths.starting.exists():
+                        begun.add(path.name)
+                    checkpoint.abort_restore(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
+                    self.clean(path.name)
+                except Exception as error:  # One container must not prevent the daemon from starting.
+                    logger.error("failed to clean up container devices", container=path.name, exc_info=error)
+        return begun
+
+    async def _attach(self, found: Expanded, live: ContainerHandle, plug: DeviceContext) -> None:
+        done: list[Part] = []
+        self._save_pending(found, live, plug.name, AttachedDevice({}, done))
+        try:
+            with live.device_cgroup.attaching(plug.name, plug.entry):
+                parts = await trio.to_thread.run_sync(_start, plug)
+                for part in parts:
+                    self._save_pending(found, live, plug.name, AttachedDevice({}, [*done, part]))
+                    await self._add(live, plug.name, part)
+                    done.append(part)
+                await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
+        except DriverError:
+            live.attached_devices[plug.name] = AttachedDevice({}, done)
+            await self._remove_parts(found, live, plug.name)
+            raise
+        live.attached_devices[plug.name] = AttachedDevice(dict(plug.entry), parts)
+        live.devlxd_events.publish_device_event("added", plug.name, plug.entry)
+
+    def _save_pending(self, found: Expanded, live: ContainerHandle, name: str, attached: AttachedDevice) -> None:
+        """Save a device's parts before adding them, so that the next daemon process can remove them after a crash."""
+        _check_not_ended(live)
+        live.attached_devices[name] = attached
+        live.save_attached_devices(self._paths(found).attached_devices)
+
+    async def _detach_obsolete(self, found: Expanded, live: ContainerHandle, wanted: Mapping[str, Device]) -> None:
+        """Detach all devices that cannot stay attached.
+
+        Container root can make a detach fail, so the first DriverError is raised only after all devices were tried.
+        """
+        failures: list[DriverError] = []
+        for name, attached in list(live.attached_devices.items()):
+            if name not in RESERVED and not attached.can_stay_attached(wanted.get(name, {})):
+                try:
+                    await self._detach(found, live, name)
+                except DriverError as error:
+                    failures.append(error)
+        if failures:
+            raise failures[0]
+
+    async def _detach(self, found: Expanded, live: ContainerHandle, name: str) -> None:
+        entry = live.attached_devices[name].entry
+        await self._remove_parts(found, live, name)
+        live.devlxd_events.publish_device_event("removed", name, entry)
+
+    async def _remove_parts(self, found: Expanded, live: ContainerHandle, name: str) -> None:
+        """Remove all existing parts of a device.
+
+        A device without cgroup rules does not wait for liblxc, which other processes can block.
+        """
+        has_rules = any(isinstance(part, config_file.Access) for part in live.attached_devices[name].parts)
+        if has_rules:
+            await live.device_cgroup.sync(self._runtime)
+        for part in reversed(live.attached_devices[name].parts):
+            _check_not_ended(live)
+            await self._remove(live, name, part)
+        _check_not_ended(live)
+        await trio.to_thread.run_sync(cleanup.remove, self._paths(found).devices, name)
+        del live.attached_devices[name]
+        if has_rules:  # The device may still be configured, with its path now assigned to another device.
+            await live.device_cgroup.sync(self._runtime)
+
+    async def _update_in_place(self, live: ContainerHandle, plug: DeviceContext) -> None:
+        """Update an attached device in place. On DriverError, the previous settings are restored."""
+        attached, kind = live.attached_devices[plug.name], DEVICE_TYPES[plug.entry["type"]]
+        try:
+            await kind.set(plug, attached.parts, False)
+        except DriverError:
+            await kind.set(replace(plug, entry=attached.entry), attached.parts, False)
+            raise
+        live.attached_devices[plug.name] = AttachedDevice(dict(plug.entry), attached.parts)
+        live.devlxd_events.publish_device_event("updated", plug.name, plug.entry)
+
+    async def _sync_matching_nodes(self, found: Expanded, live: ContainerHandle, plug: DeviceContext) -> None:
+        """For a device that matches many host nodes, attach the new matches and detach those that have disappeared."""
+        attached, parts = live.attached_devices[plug.name], await trio.to_thread.run_sync(_start, plug)
+        for part in [part for part in attached.parts if part not in parts]:
+            await self._remove(live, plug.name, part)
+            attached.parts.remove(part)
+        await live.device_cgroup.sync(self._runtime)
+        try:
+            with live.device_cgroup.attaching(plug.name, plug.entry):
+                for part in [part for part in parts if part not in attached.parts]:
+                    self._save_pending(found, live, plug.name, AttachedDevice({}, [*attached.parts, part]))
+                    await self._add(live, plug.name, part)
+                    attached.parts.append(part)
+        finally:
+            live.attached_devices[plug.name] = attached
+
+    async def _reconcile_devlxd(self, found: Expanded, live: ContainerHandle) -> None:
+        """Mount or unmount /dev/lxd according to `security.devlxd`."""
+        wanted = not is_false(found.config.get("security.devlxd"))
+        if DEVLXD in live.attached_devices and not (wanted and live.attached_devices[DEVLXD].entry):
+            await self._remove(live, DEVLXD, live.attached_devices[DEVLXD].parts[0])
+            del live.attached_devices[DEVLXD]
+        if wanted and DEVLXD not in live.attached_devices:
+            attached = self._devlxd_device(found)
+            self._save_pending(found, live, DEVLXD, AttachedDevice({}, attached.parts))
+            await self._add(live, DEVLXD, attached.parts[0])
+            live.attached_devices[DEVLXD] = attached
+
+    def _devlxd_device(self, found: Expanded) -> AttachedDevice:
+        directory = self._paths(found).devlxd
+        directory.mkdir(mode=0o755, exist_ok=True)  # The devlxd socket is created in this directory.
+        return AttachedDevice(
+            {"type": "devlxd"}, [Mount(directory, DEVLXD, ("bind", "ro"), owns_target=True, locked=True)]
+        )
+
+    async def _add(self, live: ContainerHandle, name: str, part: Part) -> None:
+        init = live.running.init
+        with _as_device_error(name):
+            init.check()
+            if isinstance(part, Mount):
+                await mounts.attach(self._runtime.spawner, init, part)
+            elif isinstance(part, Nic):
+                await trio.to_thread.run_sync(hotplug.attach, part, init)
+                await live.hold_network_namespace()
+            elif isinstance(part, Forward):
+                await self._start_proxy(live, name, part)
+            else:
+                await live.device_cgroup.sync(self._runtime)
+
+    async def _remove(self, live: ContainerHandle, name: str, part: Part) -> None:
+        init = live.running.init
+        # A device node. Revoking its cgroup rule has already cut off access.
+        if isinstance(part, Mount) and part.owns_target and name != DEVLXD:
+            with _log_detach_failure(live.running.name, "a device node"):
+                await mounts.detach(init, part)
+        elif isinstance(part, Mount):
+            await mounts.detach(init, part)
+        elif isinstance(part, Nic):
+            await trio.to_thread.run_sync(hotplug.detach_from_container, part, init)
+        elif isinstance(part, Forward):
+            await trio.to_thread.run_sync(supervisor.stop, part.file)
+
+    async def _start_proxy(self, live: ContainerHandle, name: str, part: Forward) -> None:
+        try:
+            await supervisor.start(part, live.running.init)
+        except DriverError as error:
+            raise DriverError(
+                f"Error when starting proxy device '{name}' for container {live.running.name}: {error}"
+            ) from None
+        self._nursery.start_soon(self._supervise_proxy, live, name, part)
+
+    async def _supervise_proxy(self, live: ContainerHandle, name: str, part: Forward) -> None:
+        """Restart a proxy process whenever it dies, for as long as the device is attached."""
+        while True:
+            process = supervisor.find(part.file)
+            if process is not None:
+                await process.wait()
+            async with live.lock:
+                if (
+                    not live.running.alive
+                    or name not in live.attached_devices
+                    or part not in live.attached_devices[name].parts
+                ):
+                    return
+                if supervisor.find(part.file) is None:
+                    message = "proxy process died, restarting it"
+                    logger.warning(message, container=live.running.name, device=name)
+                    try:
+                        await supervisor.start(part, live.running.init)
+                    except DriverError as error:
+                        logger.warning(
+                            "failed to restart proxy process",
+                            container=live.running.name,
+                            device=name,
+                            error=str(error),
+                        )
+            await trio.sleep(_PROXY_RESTART_DELAY)
+
+    def _device_requests(self, found: Expanded, is_mapped: bool) -> Iterator[DeviceContext]:
+        """Yield the devices to attach, sorted by type, then by path for disks, then by name.
+
+        Of several device nodes with the same path, only the first is used: stacked mounts could not be removed
+        individually.
+        """
+        paths, pools, nodes = self._paths(found), self._directory / POOLS, set[str]()
+        idmap = found.idmap if is_mapped else ()
+        for name, entry in sorted(found.effective_devices.items(), key=_order):
+            if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_present(entry, pools):
+                continue
+            if entry["type"] in ("unix-char", "unix-block"):
+                if (node := entry.get("path") or entry["source"]) in nodes:
+                    continue
+                nodes.add(node)
+            volume, shifted = self._volume(name, entry, is_mapped)
+            kept, nvidia = device_keys(found.status.volatile, name), is_true(found.config.get("nvidia.runtime"))
+            yield DeviceContext(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools)
+
+    def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
+        """Return the path of a disk device's custom volume and whether to use an ID-mapped mount.
+
+        The path is None for other devices.
+        """
+        if entry["type"] != "disk" or not entry.get("pool"):
+            return None, False
+        try:
+            volume, path = self._storage.volumes.find_for_disk(entry)
+        except NotFound as error:
+            raise NotFound(f"Device '{name}' cannot be added: {error}") from None
+        return path, is_mapped and volume.is_mapped and supports_idmapped_mount(path)
+
+    def _paths(self, found: Expanded) -> ContainerPaths:
+        return ContainerPaths(self._directory, found.name)
+
+
+def _check_not_ended(live: ContainerHandle) -> None:
+    """Raise DriverError if a container has exited, because its host resources may now belong to its next run."""
+    if live.ended.is_set():
+        raise DriverError(f"Container {live.running.name} stopped while its devices were being updated")
+
+
+@contextmanager
+def _log_detach_failure(container: str, what: str = "an interface") -> Iterator[None]:
+    """Log and suppress a failure to detach a NIC or device node, which container root can cause."""
+    try:
+        yield
+    except (DriverError, OSError) as error:
+        logger.warning(f"failed to detach {what}", container=container, error=str(error))
+
+
+@contextmanager
+def _as_device_error(name: str) -> Iterator[None]:
+    """Convert OS errors and out-of-range values into a DriverError that names the device.
+
+    Any value that LXD lets a client set must fail as an error of that device, not as an internal error.
+    """
+    try:
+        yield
+    except (OSError, ValueError, OverflowError, struct.error) as error:
+        message = error_message(error) if isinstance(error, OSError) else error
+        raise DriverError(f"Device '{name}' cannot be added: {message}") from error
+
+
+def _start(plug: DeviceContext) -> list[Part]:
+    with _as_device_error(plug.name):
+        return DEVICE_TYPES[plug.entry["type"]].start(plug)
+
+
+def lxc_parts(attached: Mapping[str, AttachedDevice]) -> list[config_file.Part]:
+    """Return the device parts that LXC sets up at start. Proxies are started afterwards."""
+    return [part for one in attached.values() for part in one.parts if not isinstance(part, Forward)]
+
+
+def _order(device: tuple[str, Mapping[str, str]]) -> tuple[str, str, str]:
+    name, entry = device
+    return entry["type"], entry.get("path", "") if entry["type"] == "disk" else "", name

@@ -1,0 +1,270 @@
+"""Shift the UID/GID ownership of root and custom volumes to match the ID map of the container that uses them.
+
+The on-disk ID map is recorded in the database, so that files are never shifted twice. A shift that a daemon crash
+interrupted is always completed.
+"""
+
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.idmap import IdMap, decode, encode, is_same, supports_idmapped_mount
+from lxdnode.drivers.linux.idmap_shift import shift
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.btrfs import nesting
+from lxdnode.drivers.storage.keys import LAST_MAP, SHIFTED
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.intents import SHIFTS
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volume_copies, volume_snapshots, volumes_db
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.records import Volume, to_driver_volume
+from lxdnode.node.store.tables import Tx
+
+RunningContainerDevices = Callable[[], Iterable[tuple[str, str, Iterable[Mapping[str, str]]]]]
+"""Callable that yields (ID, name, device configurations) for each running container."""
+
+
+class ShiftIntent(msgspec.Struct):
+    """Intent record for a UID/GID shift in progress, keyed by container or volume ID.
+
+    Attributes:
+        old: Previous ID map, encoded as in the database.
+        new: Target ID map, in the same encoding.
+        read_only: IDs of the read-only subvolumes that were made writable for the shift.
+    """
+
+    old: str
+    new: str
+    read_only: list[int] = []
+
+
+class Shifter:
+    """Crash-safe UID/GID shifts for one kind of volume. Methods raise NodeError or DriverError.
+
+    Args:
+        record: Transaction function that stores the on-disk ID map. It receives the transaction, the ID and the map.
+    """
+
+    def __init__(self, node: Node, kind: str, record: Callable[[Tx, str, str], None]) -> None:
+        self._node = node
+        self._kind = kind
+        self._record = record
+
+    def unfinished_ids(self) -> list[str]:
+        """Return the IDs of the volumes that have an unfinished shift."""
+        return self._node.local_state.names(self._kind)
+
+    def clear_intent(self, id: str) -> None:
+        """Discard a volume's shift intent, because the shift is complete or the files were deleted or replaced."""
+        self._node.local_state.delete(self._kind, id)
+
+    async def current_idmap(self, id: str, path: Path, recorded: IdMap) -> IdMap:
+        """Return a volume's on-disk ID map, first completing any interrupted shift."""
+        intent = self._node.local_state.get(self._kind, id, ShiftIntent)
+        if intent is None:
+            return recorded
+        await self._shift(id, path, decode(intent.old), decode(intent.new), intent)
+        return decode(intent.new)
+
+    async def shift(self, id: str, path: Path, recorded: Callable[[], IdMap], new: IdMap) -> None:
+        """Shift a volume's files to a new ID map.
+
+        The files are unshifted first, because only then can the progress of an interrupted shift be determined.
+
+        Raises:
+            Unavailable: There is no quorum. A stale database may lack the last shift, and the files would be shifted
+                twice.
+        """
+        if await self._node.store.barrier() is not None:
+            raise Unavailable("The UID/GID ownership of the files must be shifted first, which requires cluster quorum")
+        old = await self.current_idmap(id, path, recorded())
+        for before, after in ((old, ()), ((), new)) if old != new else ():
+            if before != after:
+                await self._shift(id, path, before, after)
+
+    async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, intent: ShiftIntent | None = None) -> None:
+        await trio.to_thread.run_sync(fsutil.require_no_mounts, path)
+        read_only = intent.read_only if intent else await trio.to_thread.run_sync(nesting.read_only_ids, path)
+        self._node.local_state.put(self._kind, id, ShiftIntent(encode(old), encode(new), read_only))
+        await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, False)
+        try:
+            await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=intent is not None))
+        except OSError as error:
+            raise DriverError(
+                f"Failed to shift the UID/GID ownership of the files in {path}: {error.strerror}"
+            ) from error
+        await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, True)
+        await fsutil.sync(path)
+        await self._node.store.transact(
+            lambda tx: self._record(tx, id, encode(new)),
+            requestor=f"member:{self._node.member}",
+            request="shift file ownership",
+        )
+        self.clear_intent(id)
+
+
+class RootfsShifter:
+    """Shifts the ownership of container root file systems, by container ID. Methods raise DriverError or NodeError."""
+
+    def __init__(self, node: Node, storage: Storage) -> None:
+        self._node = node
+        self._storage = storage
+        self._shifts = Shifter(node, SHIFTS, instance_db.set_disk_idmap)
+        self.clear_intent = self._shifts.clear_intent
+
+    async def prepare(self, found: Expanded, rootfs: Path) -> tuple[bool, str]:
+        """Prepare the file ownership of a rootfs for a start.
+
+        An unshifted rootfs stays unshifted if the kernel supports ID-mapped mounts for it. Otherwise the files are
+        shifted from the recorded map to the container's map.
+
+        Returns:
+            Whether to use an ID-mapped mount, and the encoded on-disk ID map.
+        """
+        old = await self._shifts.current_idmap(found.id, rootfs, _rootfs_idmap(found))
+        new = found.idmap
+        if not old and (not new or await trio.to_thread.run_sync(supports_idmapped_mount, rootfs)):
+            return bool(new), encode(())
+        if old != new:
+            await self._shifts.shift(
+                found.id, rootfs, lambda: _rootfs_idmap(expand(self._node.store.view(), found.id)), new
+            )
+        return False, encode(new)
+
+    async def recover(self) -> None:
+        """Complete interrupted rootfs shifts, because copies and images rely on the recorded ID map."""
+        for id in self._shifts.unfinished_ids():
+            with log_recovery_errors(container=id):
+                try:
+                    found = expand(self._node.store.view(), id)
+                    rootfs = self._storage.root(found.container.pool, found.name)
+                    await self._shifts.current_idmap(id, rootfs, _rootfs_idmap(found))
+                except NotFound:
+                    self.clear_intent(id)
+
+
+def _rootfs_idmap(found: Expanded) -> IdMap:
+    return decode(found.status.volatile.get("volatile.last_state.idmap", ""))
+
+
+class VolumeShifter:
+    """Shifts the ownership of custom volumes to the ID map of the container that uses them, as LXD does.
+
+    With `security.shifted`, an ID-mapped mount is used where possible, so that any containers can share the volume.
+    Methods raise DriverError or NodeError.
+    """
+
+    def __init__(self, node: Node, pools: Pools, users: RunningContainerDevices) -> None:
+        self._node = node
+        self._pools = pools
+        self._shifts = Shifter(node, volume_snapshots.SHIFTS, volumes_db.set_disk_idmap)
+        self._users = users
+        self._starting: list[tuple[str, str]] = []
+        """(container ID, volume ID) for each volume that a container is about to use."""
+
+    @asynccontextmanager
+    async def shifted_for(
+        self, container: str, disks: Iterable[Mapping[str, str]], idmap: IdMap
+    ) -> AsyncIterator[None]:
+        """Shift the custom volumes among `disks` to a container's ID map, and mark them as in use during the block.
+
+        The container must be running with the volumes by the end of the block.
+
+        Raises:
+            DriverError: Another container is using one of the volumes with a different ID map.
+        """
+        async with AsyncExitStack() as stack:
+            for id in sorted(self._volumes(disks)):
+                async with self._node.locks.hold(f"owners:{id}", "use"):
+                    volume, path = self._find(id)
+                    volumes_db.check_mountable(volume)
+                    is_mapped = (
+                        idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
+                    )
+                    await self._shift_for(container, id, () if is_mapped else idmap)
+                    self._starting.append((container, id))
+                    stack.callback(self._starting.remove, (container, id))
+            yield
+
+    def check_not_in_use(self, id: str) -> None:
+        """Raise NodeError if a running or starting container uses a custom volume."""
+        if names := ", ".join(sorted(self._containers_using(id).values())):
+            raise NodeError(
+                f"Cannot restore custom volume used by running instances: stop {names}, or detach "
+                f'"{self._find(id)[0].name}"'
+            )
+
+    def _containers_using(self, id: str) -> dict[str, str]:
+        """Return the names, by ID, of the running or starting containers that use a volume."""
+        view = self._node.store.view()
+        starting = {one: view.get(CONTAINERS, one) for one, volume in self._starting if volume == id}
+        running = {one: name for one, name, disks in self._users() if id in self._volumes(disks)}
+        return {one: record.name for one, record in starting.items() if record} | running
+
+    def _volumes(self, disks: Iterable[Mapping[str, str]]) -> set[str]:
+        """Return the IDs of this member's custom volumes that the given disk devices refer to."""
+        view, member = self._node.store.view(), self._node.member
+        named = [disk for disk in disks if disk.get("type") == "disk" and disk.get("pool") and disk.get("source")]
+        return {id for disk in named if (id := volumes_db.find(view, disk, member)) is not None}
+
+    def _find(self, id: str) -> tuple[Volume, Path]:
+        """Return the record and path of a custom volume on this member.
+
+        Raises:
+            NotFound: This member has no such volume.
+        """
+        pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
+        return volume, self._pools.driver(pool).path(to_driver_volume(volume))
+
+    async def _shift_for(self, container: str, id: str, wanted: IdMap) -> None:
+        volume, path = self._find(id)
+        if volume_snapshots.is_being_restored(self._node.local_state, id):
+            raise DriverError(
+                f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
+            )
+        if self._node.locks.holder(id) == volume_copies.MOVE:
+            raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
+        if is_same(_volume_idmap(volume), wanted) and id not in self._shifts.unfinished_ids():
+            return
+        self._check_unused(container, id, volume)
+        # A copy relies on the recorded ID map and may take a long time.
+        if work := self._node.locks.holder(id):
+            raise DriverError(
+                f'Storage volume "{volume.name}" is busy ({work}): try again when that operation has finished'
+            )
+        async with self._node.locks.hold(id, "shift owners"):
+            await self._shifts.shift(id, path, lambda: _volume_idmap(self._find(id)[0]), wanted)
+
+    def _check_unused(self, container: str, id: str, volume: Volume) -> None:
+        for other, name in self._containers_using(id).items():
+            if other != container:
+                hint = "" if volume.is_mapped else f". To share it, set {SHIFTED}=true on it while both are stopped"
+                raise DriverError(
+                    f'Idmaps of container "{name}" and storage volume "{volume.name}" are not identical: it serves '
+                    f"containers of one id map at a time. Stop {name} first, or give both the same "
+                    f"security.privileged, security.idmap.* and raw.idmap{hint}"
+                )
+
+    async def recover(self) -> None:
+        """Complete interrupted shifts of custom volumes, because copies rely on the recorded ID map."""
+        for id in self._shifts.unfinished_ids():
+            with log_recovery_errors(volume=id):
+                try:
+                    volume, path = self._find(id)
+                    await self._shifts.current_idmap(id, path, _volume_idmap(volume))
+                except NotFound:
+                    self._shifts.clear_intent(id)
+
+
+def _volume_idmap(volume: Volume) -> IdMap:
+    return decode(volume.config.get(LAST_MAP, ""))

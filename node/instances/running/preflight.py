@@ -1,0 +1,35 @@
+"""Preflight checks of a container's configuration against this host. They change nothing."""
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import expand
+from lxdnode.node.instances.running import lxc_config
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+
+
+async def check_next_start(node: Node, runner: Runner, id: str) -> None:
+    """Validate the settings that take effect only at a container's next start.
+
+    These are its ID map, `raw.lxc` and, while it is stopped, its AppArmor profile.
+
+    Raises:
+        NodeError: The ID map or `raw.lxc` is invalid.
+        DriverError: The AppArmor profile is invalid.
+    """
+    found = expand(node.store.view(), id)
+    instance_db.fill_volatile(Tx(node.log.state), id, runner.host)  # Dry run, for validation only.
+    if found.config.get("raw.apparmor") and runner.live(id) is None:
+        await runner.apparmor.check(lxc_config.confinement(found.name, found.config))
+    await check_raw_lxc(runner, found.config.get("raw.lxc", ""))
+
+
+async def check_raw_lxc(runner: Runner, lines: str) -> None:
+    """Raise NodeError if liblxc cannot parse a `raw.lxc` value."""
+    try:
+        if lines:
+            await runner.runtime.check(lines)
+    except DriverError:
+        raise NodeError("Failed to load raw.lxc") from None

@@ -1,0 +1,128 @@
+"""Reconcile running containers with their database records when the daemon starts.
+
+This module decides which containers belong to this member and which to unfreeze, and cleans up after those that stopped
+while the daemon was down.
+"""
+
+from collections.abc import Iterator, Mapping
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.cgroup import Layout, remove
+from lxdnode.drivers.lxc.config_file import cgroup_names
+from lxdnode.drivers.lxc.containers import RunningContainer
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, KIND, Expanded, expand
+from lxdnode.node.instances.running import lxc_config
+from lxdnode.node.instances.running.handle import ContainerHandle, LiveContainers
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+
+logger = structlog.get_logger(__name__)
+
+
+class Reattacher:
+    """Resolves differences between the database and the host that arose while the daemon was down.
+
+    Attributes:
+        ran_before_ready: IDs of the containers that were running at any time before the daemon became ready.
+    """
+
+    def __init__(self, node: Node, containers: LiveContainers, reports: StatusWriter, layout: Layout) -> None:
+        self._node = node
+        self._containers = containers
+        self._reports = reports
+        self._layout = layout
+        self.ran_before_ready: set[str] = set()
+
+    def mark_running(self, id: str) -> None:
+        """Remember that a container was started or reattached before the daemon became ready."""
+        if not self._node.ready.is_set():
+            self.ran_before_ready.add(id)
+
+    def own_containers(
+        self, view: View, running_now: Mapping[str, RunningContainer]
+    ) -> Iterator[tuple[Expanded, RunningContainer]]:
+        """Yield the running containers that belong to this member, and log a warning for each of the others."""
+        for name, running in running_now.items():
+            id = view.find(KIND, name)
+            container = None if id is None else view.get(CONTAINERS, id)
+            if id is None or container is None or container.member != self._node.member:
+                message = "running container is not recorded on this member (see lxd-node adopt)"
+                logger.warning(message, container=name, pid=running.init.pid)
+            else:
+                yield expand(view, id), running
+
+    async def sync_state_later(self, id: str, live: ContainerHandle) -> None:
+        """Call `sync_state` for a reattached container once its cgroups are available."""
+        await live.running.wait_for_cgroups()
+        async with self._node.locks.hold(id, "take up"):
+            try:
+                if live.running.alive:
+                    await self.sync_state(expand(self._node.store.view(), id), live.running)
+            except (DriverError, NodeError) as error:
+                logger.error(
+                    "failed to restore container state after daemon restart, it may remain frozen",
+                    container=live.running.name,
+                    error=str(error),
+                )
+
+    async def sync_state(self, found: Expanded, running: RunningContainer) -> None:
+        """Unfreeze a reattached container unless it is meant to be frozen, and record its actual state."""
+        id = found.id
+        known = self._reports.pending_report(id)
+        if running.frozen and (known.state if known else found.status.state) != FROZEN:
+            if found.container.phase == "moving":
+                return  # It may be running elsewhere by now. Finalizing the move resumes or kills it.
+            await running.freeze(False)  # It was frozen for a copy that was interrupted.
+        if found.status.state != self._containers.state(id):
+            await self._reports.report(id, self._containers.state(id))
+
+    async def clear_stopped(self, view: View, interrupted_starts: set[str]) -> None:
+        """Clean up and mark as stopped the containers that are recorded as running but were not found.
+
+        Args:
+            interrupted_starts: Names of the containers whose start the previous daemon process did not finish. They are
+                cleaned up too.
+        """
+        gone = self._recorded_but_not_running(view)
+        failed = {id: name for name in interrupted_starts if (id := view.find(KIND, name))}
+        async with trio.open_nursery() as nursery:  # Finish before any of them is started again.
+            for id, name in (gone | failed).items():
+                nursery.start_soon(self._clear, id, name)
+        self._reports.resume(gone)
+
+    async def report_stopped(self) -> None:
+        """Mark as stopped the containers whose start turns out to have been committed as the previous daemon exited.
+
+        They are not running, because an interrupted start is killed.
+        """
+        for id, name in self._recorded_but_not_running(self._node.store.view()).items():
+            if self._reports.pending_report(id) is None and self._node.locks.holder(id) is None:
+                async with self._node.locks.hold(id, "take up"):
+                    if self._containers.live(id) is None:
+                        await self._clear(id, name)
+                        await self._reports.report_exited(id)
+
+    def _recorded_but_not_running(self, view: View) -> dict[str, str]:
+        """Return the names, by ID, of this member's containers that are recorded as running but have no handle."""
+        return {
+            id: container.name
+            for id, container in view.all(CONTAINERS)
+            if container.member == self._node.member
+            and not self._containers.live(id)
+            and instance_db.is_running(view, id)
+        }
+
+    async def _clear(self, id: str, name: str) -> None:
+        """Remove the cgroups and AppArmor profile of a container that stopped while the daemon was down."""
+        cgroups = cgroup_names(lxc_config.cgroup_name(name, id, self._node.member))
+        try:
+            await trio.to_thread.run_sync(remove, self._layout, cgroups)
+        except DriverError as error:
+            logger.error("failed to remove container cgroups", container=name, error=str(error))
+        await self._containers.unload_apparmor_profile(name)

@@ -1,0 +1,467 @@
+"""Start, live-update and monitor the containers on this member, and reattach to them after a daemon restart.
+
+Callers must validate the request and hold the container's lock. At daemon startup, running containers are discovered
+only from /proc.
+"""
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.drivers.devices.nic import start_barrier
+from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import idmap, kernel_modules, scm_rights
+from lxdnode.drivers.linux.cgroup import detect
+from lxdnode.drivers.lxc.blocking_io import run_blocking
+from lxdnode.drivers.lxc.config_file import Configuration
+from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
+from lxdnode.drivers.lxc.forkserver.client import open_fork_server
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.base import POOLS, STATE
+from lxdnode.node.auth.identity import current_requestor
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import unsupported_keys, volatile
+from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.records import FROZEN, RUNNING, Expanded, expand
+from lxdnode.node.instances.running import lxc_config
+from lxdnode.node.instances.running.addresses import AddressGuard
+from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
+from lxdnode.node.instances.running.devices import DeviceManager, lxc_parts
+from lxdnode.node.instances.running.handle import ContainerHandle, LiveContainers, listen, load_applied, save_applied
+from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher, LxcfsWatcher
+from lxdnode.node.instances.running.idmap_shift import RootfsShifter, VolumeShifter
+from lxdnode.node.instances.running.limits import CgroupLimits, ignored_limits
+from lxdnode.node.instances.running.live_update import LiveUpdate, LiveUpdateQueue
+from lxdnode.node.instances.running.reattach import Reattacher
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.instances.snapshots.checkpoints import Checkpoints
+from lxdnode.node.members.db import find_member
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import Tx
+
+logger = structlog.get_logger(__name__)
+ContainerCallback = Callable[[str, ContainerHandle], Awaitable[None]]
+"""Callback that takes the ID and handle of a container that is running or has just exited."""
+
+
+class Runner(LiveContainers):
+    """Starts and supervises this member's containers. Its registry is complete once `discovered` is set.
+
+    Args:
+        on_end: Called with the ID and handle of a container that exited by itself.
+    """
+
+    def __init__(self, node: Node, storage: Storage, networks: Networks, on_end: ContainerCallback) -> None:
+        super().__init__(node, storage)
+        self._networks = networks
+        self._on_end = on_end
+        self.layout = detect()
+        self.range = idmap.host_range()
+        self.checkpoints = Checkpoints(node, storage)
+        self.rootfs_shifter = RootfsShifter(node, storage)
+        self.volume_shifter = VolumeShifter(node, storage, self._attached_device_configs)
+        self.runtime: Runtime
+        self.version = ""
+        """The liblxc version. Empty until the runner has started."""
+        self._device_manager: DeviceManager
+        self._devlxd_handler: ContainerCallback
+        self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
+        """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
+        self.reports = StatusWriter(node, self.state)
+        self.addresses = AddressGuard(node, networks, self.reports, self._live)
+        networks.held_addresses = self.addresses.held
+        self.reattacher = Reattacher(node, self, self.reports, self.layout)
+        self.discovered = trio.Event()
+        self._limits = CgroupLimits(storage, self.layout, self._live, node.directory / POOLS)
+        self._updates = LiveUpdateQueue(self.apply, self.start_task)
+        self._device_watcher = DeviceNodeWatcher(self._live, self._updates.schedule, node.directory / POOLS)
+        self._lxcfs = LxcfsWatcher(node.directory, self._live)
+        self._nursery: trio.Nursery
+        self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
+        self.maas = Registration(node, self.start_task)
+
+    async def run(
+        self, devlxd_handler: ContainerCallback, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Run the liblxc fork server and supervise containers until cancelled. The containers keep running afterwards.
+
+        Args:
+            devlxd_handler: Serves devlxd for one running container.
+        """
+        self._devlxd_handler = devlxd_handler
+        directory = self._node.directory / "containers"
+        directory.mkdir(mode=0o711, exist_ok=True)
+        lxc_config.raise_file_limit()
+        async with open_fork_server() as spawner, trio.open_nursery() as nursery:
+            self.runtime = Runtime(spawner, self.layout, directory)
+            self.version = await spawner.request("version")
+            self._device_manager = DeviceManager(
+                self._node.directory, self._storage, self.runtime, nursery, self.volume_shifter.shifted_for
+            )
+            self._nursery = nursery
+            self.reports.start(nursery)
+            await self._lxcfs.check()
+            await self._reattach_all()
+            self.discovered.set()
+            while self._deferred_tasks:
+                nursery.start_soon(self._deferred_tasks.pop(0))
+            task_status.started()
+            nursery.start_soon(self._lxcfs.run, spawner)
+            await self._device_watcher.run()
+
+    @property
+    def host(self) -> instance_db.Host:
+        """The properties of this host that container transactions need."""
+        member = find_member(self._node.store.view(), self._node.member)
+        return instance_db.Host(
+            self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
+        )
+
+    async def start(
+        self, id: str, event: str = "container-started", *, stateful: bool = False, held: bool = False
+    ) -> None:
+        """Start a stopped container and record its new state.
+
+        Args:
+            stateful: Restore the container from its checkpoint.
+            held: Keep it frozen, and do not record the start, until `resume_after_move` is called.
+
+        Raises:
+            DriverError: The start failed. No processes are left, and the checkpoint is kept.
+        """
+        unsupported_keys.check_start(expand(self._node.store.view(), id))
+        await self._fill_volatile(id)
+        found = await self.addresses.allocate(id, in_use=stateful)
+        async with self.addresses.starting(found):
+            await self._start(found, event, stateful, held)
+
+    async def _start(self, found: Expanded, event: str, stateful: bool, held: bool) -> None:
+        id = found.id
+        await self._prepare_host(found)
+        paths, rootfs = self.paths(found.name), self.rootfs(found)
+        idmapped, disk_map = await self.rootfs_shifter.prepare(found, rootfs)
+        if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat indefinitely.
+            await self.before_start(found)
+        if not stateful:
+            await trio.to_thread.run_sync(
+                lxc_config.apply_templates, self.reports.expand_with_pending(id), rootfs, disk_map
+            )
+        chosen = self._limits.balance({id: found.config.get("limits.cpu", "")})
+        async with self.volume_shifter.shifted_for(id, found.devices.values(), found.idmap), Rollback() as undo:
+            configuration, attached = await self._prepare(found, undo, idmapped, chosen.get(id, ""))
+            listening = await run_blocking(id, listen, paths.devlxd)
+            undo.add("close the devlxd socket", partial(scm_rights.close, listening))
+            save_attached_devices(paths.attached_devices, attached)
+            paths.starting.touch()
+            state = await self.checkpoints.prepare_restore(id, configuration.parts, undo, held) if stateful else None
+            async with start_barrier.serve_start_barrier(configuration):
+                try:
+                    running = await self.runtime.start(configuration, paths.configuration, state)
+                except trio.Cancelled:
+                    if not held:  # A held container is stopped when its move is finalized.
+                        # liblxc continues. The `lxc_config` marker makes the next daemon process kill the result.
+                        undo.discard()
+                    raise
+            live = ContainerHandle(running, found, attached, listening)
+            live.pausing = held
+            undo.add(f"kill {found.name}", live.abort)
+            self._watch(id, live)
+            async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
+                await self._device_manager.post_start(found, live)
+                if stateful:
+                    await run_blocking(id, self._limits.reapply, live, rootfs)
+                    self._limits.write_cpus(self._limits.balance({}))
+                save_applied(paths.applied, live)
+        self._apply_missed_changes(found)
+        self._limits.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
+        if _has_checkpoint(rootfs):
+            await self.checkpoints.delete(id)
+        report = partial(self.reports.report, id, RUNNING, event, started=True)
+        if held:
+            live.held = report
+        else:
+            await report()
+        paths.starting.unlink(missing_ok=True)  # The container may have exited already.
+
+    def _apply_missed_changes(self, started: Expanded) -> None:
+        """Apply configuration changes that were made during a start, when there was no running container to update.
+
+        Container root controls when a reboot happens, so it could otherwise evade a profile change.
+        """
+        now = expand(self._node.store.view(), started.id)
+        if started.id in self._live and (now.config, now.devices) != (started.config, started.devices):
+            self.update(started.id)
+
+    async def _prepare_host(self, found: Expanded) -> None:
+        """Prepare the host for a container start. None of this needs a rollback if the start fails."""
+        self.maas.schedule_sync(found)  # Do not wait for MAAS: it may be running in one of the containers.
+        await self._storage.make_ready(found.container.pool, found.name)
+        self._warn_about_host(found)
+        await self._storage.shared.acquire_custom_volumes(found.devices.values())
+        if wanted := found.config.get("linux.kernel_modules"):
+            await kernel_modules.load(wanted)
+        await self._networks.write_static_leases(found)
+        await trio.to_thread.run_sync(self.paths(found.name).create_directories)
+
+    def _warn_about_host(self, found: Expanded) -> None:
+        """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
+        ignored = ignored_limits(found.config, found.devices, self.layout)
+        if found.config.get("raw.apparmor") and not self.apparmor.label(found.name):
+            ignored["raw.apparmor"] = "the kernel has no AppArmor support"
+        if (
+            root_disk(found.devices)[1].get("size")
+            and not self._storage.driver(found.container.pool).capabilities.quotas
+        ):
+            ignored["size"] = f'storage pool "{found.container.pool}" does not support quotas'
+        for key, cause in ignored.items():
+            logger.warning("configuration key has no effect on this host", container=found.name, key=key, cause=cause)
+
+    async def _prepare(
+        self, found: Expanded, undo: Rollback, idmapped: bool, cpus: str
+    ) -> tuple[Configuration, dict[str, AttachedDevice]]:
+        """Set up devices and the AppArmor profile for a start, and return the LXC configuration and the devices.
+
+        Args:
+            idmapped: Use an ID-mapped mount for the rootfs.
+            cpus: The container's cpuset, or "" for all CPUs.
+        """
+        paths, rootfs = self.paths(found.name), self.rootfs(found)
+        undo.add(f"remove the devices of {found.name}", self._device_manager.clean, found.name)
+        attached = (
+            await trio.to_thread.run_sync(self._device_manager.prepare, found) | await self._lxcfs.mounts_for_start()
+        )
+        configuration = lxc_config.build_lxc_config(
+            found,
+            paths,
+            rootfs,
+            member=self._node.member,
+            idmapped=idmapped,
+            limits=await run_blocking(found.id, self._limits.start_settings, found.config, found.devices, rootfs, cpus),
+            parts=lxc_parts(attached),
+            apparmor=self.apparmor,
+        )
+        undo.add(f"unload the AppArmor profile of {found.name}", self.apparmor.unload, found.name)
+        await self.apparmor.load(lxc_config.confinement(found.name, found.config))
+        return configuration, attached
+
+    async def _fill_volatile(self, id: str) -> None:
+        """Allocate any volatile keys that a container lacks for a start. Quorum is needed only if some are missing."""
+        tx = Tx(self._node.log.state)
+        instance_db.fill_volatile(tx, id, self.host)
+        if not tx.is_empty:
+            await self.reports.transact(
+                f"start container {self.reports.name(id)}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
+            )
+
+    async def apply(self, id: str) -> None:
+        """Apply the configured AppArmor profile, limits and devices to a running container.
+
+        Devices that are no longer configured are detached even after a failure, because container root can make a limit
+        fail.
+
+        Raises:
+            DriverError: The update failed. The profile, limits or device that failed keep their previous state.
+        """
+        async with self.update_lock(id):
+            live = self._live.get(id)
+            try:
+                await self.apply_locked(id)
+            except DriverError:
+                if live and live.running.alive:
+                    await self._device_manager.detach_unconfigured(expand(self._node.store.view(), id), live)
+                raise
+
+    def update(self, id: str) -> LiveUpdate:
+        """Schedule a live update of a running container in a background task.
+
+        The cgroup rules of removed devices are revoked independently, because container root can block the update
+        itself.
+        """
+        self._live[id].device_cgroup.set_devices(expand(self._node.store.view(), id).devices)
+        return self._updates.schedule(id)
+
+    @asynccontextmanager
+    async def update_lock(self, id: str) -> AsyncIterator[None]:
+        """Block other live updates of a container for the duration of the block.
+
+        This keeps a reconciler from applying configuration that an update has committed but may still roll back.
+        """
+        while True:
+            live = self._live.get(id)
+            async with live.lock if live else nullcontext():
+                if self._live.get(id) is live:  # Otherwise it has rebooted and has a new lock.
+                    yield
+                    return
+
+    async def apply_locked(self, id: str) -> None:
+        """Apply a container's configuration as `apply` does. The caller must be inside `update_lock`."""
+        live = self._live.get(id)  # Read before any await: `update_lock` has not locked a container that starts later.
+        found = await self._complete_nics(id) if live and live.running.alive else None
+        await self._node.watermark.advance()  # Do this after reading the database, which can advance during the write.
+        if live is None or found is None or not live.running.alive:
+            return
+        live.device_cgroup.set_devices(expand(self._node.store.view(), id).devices)
+        await live.device_cgroup.sync(self.runtime)
+        if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
+            await kernel_modules.load(found.config.get("linux.kernel_modules", ""))
+        await self._apply_apparmor_and_limits(found, live)
+        before, live.applied = live.applied, found.config
+        if found.devices != live.desired_devices:
+            live.desired_devices = found.devices
+            self._device_watcher.refresh()
+        save_applied(self.paths(found.name).applied, live)
+        live.devlxd_events.publish_config_events(before, found.config)
+        if before.get("limits.cpu") != found.config.get("limits.cpu"):
+            self._limits.write_cpus(self._limits.balance({}))
+        await self._storage.shared.acquire_custom_volumes(found.devices.values())
+        with self.addresses.changing(found, live):
+            await self._networks.write_static_leases(found)  # Before a new NIC asks for its address.
+            await self._device_manager.reconcile(found, live)
+
+    async def _apply_apparmor_and_limits(self, found: Expanded, live: ContainerHandle) -> None:
+        async with Rollback() as undo:
+            if any(found.config.get(key) != live.applied.get(key) for key in lxc_config.APPARMOR_KEYS):
+                before = lxc_config.confinement(found.name, live.applied)
+                undo.add("restore the previous AppArmor profile", self.apparmor.load, before)
+                await self.apparmor.load(lxc_config.confinement(found.name, found.config))
+            await run_blocking(found.id, self._limits.apply, live, found.config, found.devices, self.rootfs(found))
+
+    async def _complete_nics(self, id: str) -> Expanded:
+        """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
+        found = expand(self._node.store.view(), id)
+        if volatile.has_missing_keys(found.status.volatile, found.devices):
+            await self.reports.transact(
+                f"attach devices to container {found.name}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
+            )
+        return await self.addresses.allocate(id, in_use=True)
+
+    def start_task(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Run a background task for up to the daemon's lifetime. It starts once the running containers are known."""
+        if self.discovered.is_set():
+            self._nursery.start_soon(work, *arguments)
+        else:
+            self._deferred_tasks.append(partial(work, *arguments))
+
+    def _watch(self, id: str, live: ContainerHandle) -> None:
+        self._live[id] = live
+        self.reattacher.mark_running(id)
+        self._device_watcher.refresh()
+        self._nursery.start_soon(live.device_cgroup.run, self.runtime)
+        self._nursery.start_soon(self._serve, id, live)
+        self._nursery.start_soon(self._wait_for_exit, id, live)
+
+    async def _serve(self, id: str, live: ContainerHandle) -> None:
+        """Serve the devlxd API for a container."""
+        await live.serve_devlxd(self.paths(live.running.name).devlxd, partial(self._devlxd_handler, id, live))
+
+    async def _wait_for_exit(self, id: str, live: ContainerHandle) -> None:
+        """Wait for a container to exit and clean up. Call the exit handler unless an operation handles the exit."""
+        current_requestor.set("")  # Do not attribute the exit to the requestor of the start.
+        try:
+            live.target = await live.running.wait_stopped()
+        except DriverError as error:
+            logger.error("container did not stop cleanly", container=live.running.name, error=str(error))
+        live.devlxd_scope.cancel()
+        live.device_cgroup.wake()
+        await self._clean(live)
+        if self._live.get(id) is live:
+            del self._live[id]
+        live.ended.set()
+        self._nursery.start_soon(self._limits.rebalance_soon)
+        if not live.busy:
+            await self._on_end(id, live)
+
+    async def _clean(self, live: ContainerHandle) -> None:
+        try:
+            await self._device_manager.post_stop(live)
+        except Exception as error:  # The container has exited regardless. Never crash the daemon.
+            logger.error("failed to clean up container devices", container=live.running.name, exc_info=error)
+        await self.unload_apparmor_profile(live.running.name)
+
+    async def _reattach_all(self) -> None:
+        """Reattach to running containers, and record the state changes that happened while the daemon was down."""
+        running_now = await self.runtime.reattach_all(lambda name: self.paths(name).stopped)
+        view = self._node.store.view()
+        async with trio.open_nursery() as nursery:  # Each container can block for 30 seconds.
+            for found, running in self.reattacher.own_containers(view, running_now):
+                nursery.start_soon(self._reattach, found, running)
+        begun = await trio.to_thread.run_sync(self._device_manager.clean_all, running_now)
+        await self.reattacher.clear_stopped(view, begun)
+
+    async def reattach(self, id: str) -> None:
+        """Reattach to a running container that has only now been assigned to this member in the database."""
+        if id in self._live:
+            await self.reports.report(id, self.state(id))
+            return
+        found = expand(self._node.store.view(), id)
+        running = await self._find_running(found.name)
+        if running is not None:
+            await trio.to_thread.run_sync(self.paths(found.name).create_directories)
+            await self._reattach(found, running)
+
+    async def _find_running(self, name: str) -> RunningContainer | None:
+        pid = dict(await trio.to_thread.run_sync(lambda: list(self.runtime.scan()))).get(name)
+        return await self.runtime.open_running(name, pid, self.paths(name).stopped) if pid else None
+
+    async def kill_by_name(self, name: str) -> None:
+        """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.
+
+        `name` is the name that the container had on this member.
+        """
+        if live := next((live for live in self._live.values() if live.running.name == name), None):
+            await live.abort()
+        elif running := await self._find_running(name):  # Left by a previous daemon process.
+            await running.kill()
+            await running.wait_stopped()
+            await trio.to_thread.run_sync(self._device_manager.clean, name)
+
+    async def resume_after_move(self, id: str) -> None:
+        """Resume a container that was frozen for a move and belongs to this member, even after a daemon restart."""
+        live = self._live.get(id)
+        if live is None:
+            await self.reattach(id)
+        elif live.held:
+            await live.running.freeze(False)
+            report, live.held, live.pausing = live.held, None, False
+            await report()
+        elif live.is_frozen and expand(self._node.store.view(), id).status.state != FROZEN:
+            await live.running.freeze(False)
+
+    async def _reattach(self, found: Expanded, running: RunningContainer) -> None:
+        """Resume supervising a running container.
+
+        If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
+        """
+        id, paths = found.id, self.paths(found.name)
+        running = replace(running, is_start_incomplete=paths.starting.exists())
+        live = ContainerHandle(running, found, load_attached_devices(paths.attached_devices), None)
+        if (saved := load_applied(paths.applied)) is not None:
+            live.applied, live.desired_devices = saved.config, saved.devices
+        self._watch(id, live)
+        await self._device_manager.reattach(live)
+        if running.is_start_incomplete:
+            try:
+                await live.abort()
+            except DriverError as error:  # This must not prevent the daemon from starting.
+                logger.error(
+                    "failed to kill container after an interrupted start", container=found.name, error=str(error)
+                )
+                live.busy = False
+        elif running.groups.is_pinning:
+            self.start_task(self.reattacher.sync_state_later, id, live)
+        else:
+            await self.reattacher.sync_state(found, running)
+
+
+def _has_checkpoint(rootfs: Path) -> bool:
+    """Return whether anything exists at the checkpoint path next to a rootfs, including a symlink from an image."""
+    return os.path.lexists(rootfs.with_name(STATE))

@@ -1,0 +1,247 @@
+"""Write the state of this member's containers to the database.
+
+Without quorum, a status report is saved locally, merged with later reports and committed when quorum returns. Reports
+for one container are committed in order.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.node.auth.identity import current_requestor
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.running.handle import ContainerPaths
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+
+T = TypeVar("T")
+logger = structlog.get_logger(__name__)
+_RETRY_INTERVAL = 2.0
+"""Seconds between attempts to commit a status report while there is no quorum."""
+_MAX_EVENTS = 100
+"""Maximum number of events in a pending report, which must fit in one transaction. The newest are kept."""
+UNREPORTED = "unreported"
+"""Kind of the local state files that hold pending status reports, keyed by container ID."""
+_POWER = "last_state__power"
+_ACTION_BY_EVENT = {
+    "container-started": "start",
+    "container-stopped": "stop",
+    "container-shutdown": "shut down",
+    "container-paused": "freeze",
+    "container-resumed": "unfreeze",
+}
+"""Action name to record in the history for each lifecycle event."""
+
+
+class StatusReport(msgspec.Struct, frozen=True):
+    """A container status update: the latest state, the lifecycle events that led to it, and changed volatile keys."""
+
+    state: str
+    events: list[str] = []
+    used_at: float | None = None
+    changed: dict[str, str | None] = {}
+    stateful: bool | None = None
+
+    def merged_with(
+        self, state: str, event: str, used_at: float | None, changed: Mapping[str, str | None], stateful: bool | None
+    ) -> "StatusReport":
+        """Return this report merged with a later state change."""
+        return StatusReport(
+            state,
+            [*self.events, event][-_MAX_EVENTS:] if event else self.events,
+            self.used_at if used_at is None else used_at,
+            {**self.changed, **changed},
+            stateful,
+        )
+
+    def describe(self, name: str) -> str:
+        """Describe this state change for the history.
+
+        Returns:
+            The action of the last lifecycle event, or "container NAME is STATE" if the change was not requested.
+        """
+        if self.events and self.events[-1] in _ACTION_BY_EVENT:
+            return f"{_ACTION_BY_EVENT[self.events[-1]]} container {name}"
+        return f"container {name} is {self.state.lower()}"
+
+    def write(self, tx: Tx, id: str) -> None:
+        """Write this report in a transaction.
+
+        Raises:
+            NotFound: The container no longer exists.
+        """
+        for event in self.events or [""]:
+            instance_db.transition(
+                tx, id, self.state, event, used_at=self.used_at, stateful=self.stateful, **self.changed
+            )
+
+
+class StatusWriter:
+    """Commits container status reports, and queues them while there is no quorum.
+
+    Args:
+        state: Returns a container's actual state, given its ID.
+    """
+
+    def __init__(self, node: Node, state: Callable[[str], str]) -> None:
+        self._node = node
+        self._state = state
+        self._pending = dict(node.local_state.all(UNREPORTED, StatusReport))
+        self._nursery: trio.Nursery
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Set the nursery in which pending reports are retried."""
+        self._nursery = nursery
+
+    def resume(self, gone: Iterable[str]) -> None:
+        """Commit the reports left by a previous daemon process. Call this once the running containers are known.
+
+        Args:
+            gone: IDs of the containers that stopped while the daemon was down.
+        """
+        for id in self._pending:
+            self._nursery.start_soon(self._retry, id)
+        # Check every container: its start may be missing from the database too.
+        for id, one in self._node.store.view().all(CONTAINERS):
+            if one.member == self._node.member and self._state(id) == STOPPED and self._paths(id).is_autostart_blocked:
+                known = self._pending.get(id) or StatusReport(STOPPED)
+                self.enqueue(id, known.merged_with(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
+        for id in gone:
+            if id not in self._pending:
+                self._nursery.start_soon(self.report_exited, id)
+
+    async def report_exited(self, id: str) -> None:
+        """Record a container as stopped, unless it is running again.
+
+        `volatile.last_state.power` is left unchanged, so the container is still autostarted.
+        """
+        async with self._node.locks.hold(f"report:{id}", "report"):
+            if self._state(id) != STOPPED:
+                return
+            try:
+                await self._commit(id, StatusReport(STOPPED))
+            except NodeError as error:
+                logger.warning("failed to record container state, will retry", container=self.name(id), why=str(error))
+                self.enqueue(id, StatusReport(STOPPED))
+
+    def name(self, id: str) -> str:
+        """Return a container's name for use in messages, or its ID if it no longer exists."""
+        found = self._node.store.view().get(CONTAINERS, id)
+        return found.name if found else id
+
+    async def transact(self, request: str, rule: Callable[[Tx], T]) -> T:
+        """Commit a transaction on behalf of the current requestor, or of this member if there is none."""
+        requestor = current_requestor.get() or f"member:{self._node.member}"
+        return await self._node.store.transact(rule, requestor=requestor, request=request)
+
+    async def report(
+        self,
+        id: str,
+        state: str,
+        event: str = "",
+        *,
+        started: bool = False,
+        power: str = "",
+        stateful: bool = False,
+    ) -> None:
+        """Record a container's new state in the database. Without quorum, the report is queued.
+
+        Args:
+            power: Value for `volatile.last_state.power`, which controls autostart. By default it follows `state`.
+            stateful: The stopped container has a checkpoint.
+        """
+        now = time.time() if started else None
+        power = power or ("STOPPED" if state == STOPPED else "RUNNING")
+        extra: dict[str, str | None] = {_POWER: power}
+        if started:
+            extra["apply_template"] = None
+        # Otherwise an older report could be committed last.
+        async with self._node.locks.hold(f"report:{id}", "report"):
+            known = self._pending.get(id) or StatusReport(state)
+            report = known.merged_with(state, event, now, extra, stateful)
+            try:
+                await self._commit(id, report)
+            except NodeError as error:
+                logger.warning(
+                    "failed to record container state, will retry", container=self.name(id), state=state, why=str(error)
+                )
+                self.enqueue(id, report)
+
+    def enqueue(self, id: str, report: StatusReport) -> None:
+        """Queue a report that could not be committed, and save it to disk for the next daemon process.
+
+        If the disk is full, only the fact that the container must not be autostarted is persisted.
+        """
+        if id not in self._pending:  # Otherwise a retry task is already running.
+            self._nursery.start_soon(self._retry, id)
+        self._pending[id] = report
+        try:
+            self._node.local_state.put(UNREPORTED, id, report)
+        except OSError as error:
+            logger.warning(
+                "failed to save pending container state to disk", container=self.name(id), error=error.strerror
+            )
+            if report.changed.get(_POWER, "RUNNING") != "RUNNING":
+                with suppress(OSError):
+                    self._paths(id).block_autostart()
+
+    def _paths(self, id: str) -> ContainerPaths:
+        return ContainerPaths(self._node.directory, self.name(id))
+
+    async def _commit(self, id: str, report: StatusReport) -> None:
+        def write(tx: Tx) -> None:
+            container = tx.get(CONTAINERS, id)
+            if container and container.phase == "created" and container.member != self._node.member:
+                raise NotFound  # Another member took it over while this one was offline.
+            report.write(tx, id)
+
+        try:
+            await self.transact(report.describe(self.name(id)), write)
+        except NotFound:
+            logger.info("container was deleted before its state was recorded", container=self.name(id))
+        await self._node.watermark.advance()
+        self._node.local_state.delete(UNREPORTED, id)
+        with suppress(OSError):
+            self._paths(id).unblock_autostart()
+        self._pending.pop(id, None)
+
+    async def _retry(self, id: str) -> None:
+        """Retry a pending report until it or a later one is committed. The actual state overrides the saved one."""
+        while True:
+            await trio.sleep(_RETRY_INTERVAL)
+            async with self._node.locks.hold(f"report:{id}", "report"):
+                report = self._pending.get(id)
+                if report is None:
+                    return
+                with suppress(NodeError):
+                    await self._commit(id, msgspec.structs.replace(report, state=self._state(id)))
+
+    def pending_report(self, id: str) -> StatusReport | None:
+        """Return a container's pending status report, or None."""
+        return self._pending.get(id)
+
+    def expand_with_pending(self, id: str) -> Expanded:
+        """Return a container with its pending status report applied, if it has one.
+
+        Raises:
+            NotFound: The container does not exist.
+        """
+        tx = Tx(self._node.log.state)
+        if report := self._pending.get(id):
+            report.write(tx, id)
+        return expand(tx, id)
+
+    def pending_states(self) -> dict[str, str]:
+        """Return the actual state of each container that has a pending report, by ID."""
+        return {id: self._state(id) for id in self._pending}
+
+    def pending_stateful(self) -> dict[str, bool]:
+        """Return, by container ID, the `stateful` flag of each pending report that sets it."""
+        return {id: report.stateful for id, report in self._pending.items() if report.stateful is not None}

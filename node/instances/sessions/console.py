@@ -1,0 +1,107 @@
+"""Attach a client to a container's console over websockets, and access the console log (API extension `console`)."""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.lxc import console
+from lxdnode.drivers.lxc.blocking_io import run_blocking
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.http.operation_websockets import (
+    CONTROL,
+    MALFORMED_MESSAGE_ERRORS,
+    OperationWebsockets,
+    Socket,
+    receive_into,
+    send_from,
+)
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.operations.operations import Operation
+
+
+class ConsoleSession:
+    """One client's console session with a container on this member."""
+
+    def __init__(self, runner: Runner, found: Expanded, width: int, height: int) -> None:
+        self._runner = runner
+        self._found = found
+        self._size = width, height
+        live = runner.live(found.id)
+        if live is None or not live.running.alive:
+            raise Invalid("Container is not running")
+        if live.is_frozen:
+            raise Invalid("Container is frozen")
+        self._live: ContainerHandle = live
+        self.sockets = OperationWebsockets(("0", CONTROL))
+
+    async def run(self, _operation: Operation) -> None:
+        """Relay between the client and the console until the control websocket closes or the container exits."""
+        terminal, control = await self.sockets.join("0", CONTROL)
+        runtime = self._runner.runtime
+        async with console.attach(runtime.spawner, runtime.directory, self._live.running, self._found.id) as opened:
+            await self._resize(*self._size)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(receive_into, terminal, opened.input.send_all)
+                nursery.start_soon(self._forward_output, opened.output, terminal, nursery.cancel_scope)
+                nursery.start_soon(self._wait_for_exit, nursery.cancel_scope)
+                await self._handle_control(control)
+                nursery.cancel_scope.cancel()
+        for socket in (terminal, control):
+            with suppress(trio.BrokenResourceError):
+                await socket.close()
+
+    async def _forward_output(self, output: trio.abc.ReceiveStream, terminal: Socket, scope: trio.CancelScope) -> None:
+        with suppress(trio.BrokenResourceError):
+            await send_from(output.receive_some, terminal)
+        scope.cancel()
+
+    async def _wait_for_exit(self, scope: trio.CancelScope) -> None:
+        """End the session when the container exits. The PTY does not signal this, because a helper process keeps it
+        open.
+        """
+        await self._live.ended.wait()
+        scope.cancel()
+
+    async def _handle_control(self, control: Socket) -> None:
+        """Handle window resize messages until the client closes the control websocket.
+
+        Malformed messages are ignored.
+        """
+        with suppress(trio.EndOfChannel):
+            while True:
+                with suppress(*MALFORMED_MESSAGE_ERRORS):
+                    message = json.loads(await control.receive())
+                    if message["command"] == "window-resize":
+                        await self._resize(int(message["args"]["width"]), int(message["args"]["height"]))
+
+    async def _resize(self, width: int, height: int) -> None:
+        await run_blocking(self._found.id, console.resize, self._live.running.init, width, height)
+
+
+async def read_log(file: Path) -> bytes:
+    """Return the last 128 KiB of a container's console log. The container does not need to be running.
+
+    Raises:
+        NodeError: The container has never run.
+    """
+    try:
+        return await trio.to_thread.run_sync(console.read_log, file)
+    except FileNotFoundError:
+        raise NodeError(f"{file.parent.name} has no console log: it never ran") from None
+
+
+async def clear_log(file: Path) -> None:
+    """Truncate a container's console log.
+
+    Raises:
+        DriverError: The log is not a regular file.
+        NodeError: The log does not exist.
+    """
+    try:
+        await trio.to_thread.run_sync(console.clear_log, file)
+    except FileNotFoundError:
+        raise NodeError(f"{file.parent.name} has no console log: it never ran") from None

@@ -1,0 +1,305 @@
+"""Execute commands in containers (`lxc exec`), with I/O over websockets, recorded to log files or discarded.
+
+This module handles the command's streams, environment and exit status.
+"""
+
+import json
+import os
+import signal
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from lxdnode.drivers.linux.idmap import to_host
+from lxdnode.drivers.lxc.attach import Command, attach
+from lxdnode.drivers.lxc.blocking_io import close, open_files, run_blocking
+from lxdnode.drivers.lxc.pipes import HostEnd
+from lxdnode.drivers.lxc.procfs import idmap_of
+from lxdnode.drivers.lxc.terminal import open_terminal, resize
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.http.operation_websockets import (
+    CONTROL,
+    MALFORMED_MESSAGE_ERRORS,
+    OperationWebsockets,
+    Socket,
+    receive_into,
+    send_from,
+)
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.running.lxc_config import environment
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.operations.operations import Operation
+
+_DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_INVALID_ID = 2**32 - 1
+"""The UID/GID value that the kernel reserves to mean "no ID"."""
+_MAX_RECORDED_BYTES = 64 * 2**20
+"""Maximum number of bytes recorded per output stream."""
+_DRAIN_TIMEOUT = 0.5
+"""Seconds to wait for a client to close stderr, which shows that it has read all of it."""
+_ERROR_BY_STATUS = {126: "Command not executable", 127: "Command not found"}
+"""LXD's error messages for the exit statuses with which a shell reports a command that it could not run."""
+
+
+@dataclass(frozen=True)
+class CommandRequest:
+    """A client's request to execute a command in a container.
+
+    Attributes:
+        width: Terminal width, or 0 if not given.
+        height: Terminal height, or 0 if not given.
+        user: UID inside the container.
+        group: GID inside the container.
+        directory: Working directory. "" means the home directory for root, and `/` for other users.
+    """
+
+    command: list[str]
+    environment: Mapping[str, str] = field(default_factory=dict)
+    interactive: bool = False
+    record: bool = False
+    width: int = 0
+    height: int = 0
+    user: int = 0
+    group: int = 0
+    directory: str = ""
+
+
+class ExecSession:
+    """One exec session in a container on this member."""
+
+    def __init__(self, runner: Runner, found: Expanded, request: CommandRequest) -> None:
+        self._runner = runner
+        self._found = found
+        self._request = request
+        if not request.command:
+            raise Invalid("No command was given")
+        if any(
+            "\0" in text
+            for text in (*request.command, request.directory, *request.environment, *request.environment.values())
+        ):
+            raise Invalid("The command, working directory and environment must not contain NUL bytes")
+        if not (0 <= request.user < _INVALID_ID and 0 <= request.group < _INVALID_ID):
+            raise Invalid(f"The command's user and group must be numbers from 0 to {_INVALID_ID - 1}")
+        live = runner.live(found.id)
+        if live is None or not live.running.alive:
+            raise Invalid("Container is not running.")
+        if live.is_frozen:
+            raise Invalid("Container is frozen.")
+        self._running = live.running
+        self._threads = f"commands of {found.id}"  # Separate from the threads that may block on its files.
+
+    def sockets(self) -> OperationWebsockets:
+        """Return the websockets that the client must connect to."""
+        return OperationWebsockets(("0", CONTROL) if self._request.interactive else ("0", "1", "2", CONTROL))
+
+    async def run(self, operation: Operation) -> None:
+        """Run the command, with or without websockets, and store its exit status in the operation's metadata.
+
+        Raises:
+            NodeError: The command was not found or is not executable.
+        """
+        output: dict[str, Any] = {}
+        if operation.sockets is None:
+            status, output = await self._run_without_websockets(operation.id)
+        elif self._request.interactive:
+            status = await self._run_in_terminal(operation.sockets)
+        else:
+            status = await self._run_with_pipes(operation.sockets)
+        operation.update(metadata={"return": status} | output)
+        if status in _ERROR_BY_STATUS:
+            raise NodeError(_ERROR_BY_STATUS[status])
+
+    async def _run_with_pipes(self, sockets: OperationWebsockets) -> int:
+        connected = await sockets.join("0", "1", "2")
+        inside, ours = _pipes(await self._stream_owner())
+        stdin, out, err = (HostEnd(self._threads, descriptor) for descriptor in ours)
+        async with stdin, out, err:
+            with await self._attach(inside) as command:
+                async with trio.open_nursery() as helpers:
+                    helpers.start_soon(_forward_input, connected[0], stdin)
+                    helpers.start_soon(_handle_control, sockets, command, None)
+                    helpers.start_soon(_kill_on_broken_output, sockets, connected[1:], command)
+                    async with trio.open_nursery() as streams:
+                        streams.start_soon(_forward_output, out, connected[1])
+                        streams.start_soon(_forward_output, err, connected[2])
+                        status = await command.wait()
+                        out.finish()
+                        err.finish()
+                    helpers.cancel_scope.cancel()
+        if status in _ERROR_BY_STATUS:
+            # Newer lxc clients exit as soon as the operation fails, and would drop the explanation on stderr.
+            with trio.move_on_after(_DRAIN_TIMEOUT):
+                await connected[2].wait_disconnected()
+        return status
+
+    async def _run_in_terminal(self, sockets: OperationWebsockets) -> int:
+        (socket,) = await sockets.join("0")
+        master, slave = await open_files(self._threads, self._open_terminal, list)
+        async with HostEnd(self._threads, master) as terminal:
+            with await self._attach((slave, slave, slave)) as command:
+                async with trio.open_nursery() as helpers:
+                    helpers.start_soon(receive_into, socket, terminal.send_all)
+                    helpers.start_soon(_handle_control, sockets, command, terminal)
+                    helpers.start_soon(_kill_on_disconnect, socket, command)
+                    async with trio.open_nursery() as streams:
+                        streams.start_soon(_forward_output, terminal, socket)
+                        status = await command.wait()
+                        terminal.finish()
+                    helpers.cancel_scope.cancel()
+        with suppress(trio.BrokenResourceError):
+            await socket.close()
+        return status
+
+    async def _stream_owner(self) -> tuple[int, int]:
+        return await run_blocking(self._threads, self._host_ids)
+
+    def _host_ids(self) -> tuple[int, int]:
+        """Return the host UID and GID of the command, which must own its streams to reopen them as /dev/stdout."""
+        return to_host(idmap_of(self._running.init), self._request.user, self._request.group)
+
+    def _open_terminal(self) -> tuple[int, int]:
+        """Open a PTY of the requested size in the container, and return (master, slave)."""
+        master, slave = open_terminal(self._running.init, *self._host_ids())
+        resize(master, self._request.width, self._request.height)
+        return master, slave
+
+    async def _run_without_websockets(self, operation: str) -> tuple[int, dict[str, Any]]:
+        """Run the command without websockets. Return its exit status and the URLs of any recorded output."""
+        if not self._request.record:
+            devnull = os.open(os.devnull, os.O_RDWR)
+            with await self._attach((devnull, devnull, devnull)) as command:
+                return await command.wait(), {}
+        logs = self._runner.paths(self._found.name).logs
+        names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
+        inside, (stdin, *outputs) = _pipes(await self._stream_owner())
+        os.close(stdin)
+        out, err = (HostEnd(self._threads, descriptor) for descriptor in outputs)
+        async with out, err:
+            with await self._attach(inside) as command:
+                async with trio.open_nursery() as streams:
+                    for output, name in zip((out, err), names, strict=True):
+                        streams.start_soon(_record, output, logs / name)
+                    status = await command.wait()
+                    out.finish()
+                    err.finish()
+        url = f"/1.0/containers/{self._found.name}/logs"
+        return status, {"output": {str(number): f"{url}/{name}" for number, name in enumerate(names, 1)}}
+
+    async def _attach(self, streams: tuple[int, ...]) -> Command:
+        """Start the command with the given stdin, stdout and stderr descriptors, and close them in the daemon."""
+        stdin, stdout, stderr = streams
+        runtime = self._runner.runtime
+        try:
+            variables = await self._environment()
+            return await attach(
+                runtime.spawner,
+                runtime.directory,
+                self._found.name,
+                self._request.command,
+                (stdin, stdout, stderr),
+                init=self._running.init,
+                groups=self._running.groups,
+                configuration=self._runner.paths(self._found.name).configuration,
+                environment=variables,
+                working_directory=self._request.directory or variables.get("HOME", "/"),
+                user=self._request.user,
+                group=self._request.group,
+            )
+        finally:
+            await close(self._threads, *set(streams))
+
+    async def _environment(self) -> dict[str, str]:
+        """Return the command's environment: defaults, overridden by the container's variables and then the request's.
+
+        Nothing is inherited from the daemon.
+        """
+        given = environment(self._found.config) | dict(self._request.environment)
+        has_snaps = "PATH" not in given and await run_blocking(self._found.id, self._has_snaps)
+        snaps = ":/snap/bin" if has_snaps else ""
+        of_root = {} if self._request.user else {"HOME": "/root", "USER": "root"}
+        return {"PATH": _DEFAULT_PATH + snaps, "LANG": "C.UTF-8"} | of_root | given
+
+    def _has_snaps(self) -> bool:
+        return os.path.lexists(f"/proc/{self._running.init.pid}/root/snap")
+
+
+def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int, int]]:
+    """Create three pipes owned by a host UID and GID. Return the command's ends (stdin, stdout, stderr) and ours."""
+    stdin, ours = os.pipe()
+    read_out, stdout = os.pipe()
+    read_error, stderr = os.pipe()
+    for descriptor in (stdin, stdout, stderr):
+        os.fchown(descriptor, *owner)
+    return (stdin, stdout, stderr), (ours, read_out, read_error)
+
+
+async def _forward_input(socket: Socket, stdin: HostEnd) -> None:
+    await receive_into(socket, stdin.send_all)
+    await stdin.aclose()
+
+
+async def _forward_output(output: HostEnd, socket: Socket) -> None:
+    """Forward a command's output to a websocket. After the client disconnects, the output is discarded."""
+    try:
+        await send_from(output.receive_some, socket)
+    except trio.BrokenResourceError:
+        while await output.receive_some():
+            continue
+
+
+async def _record(output: HostEnd, path: Path) -> None:
+    """Copy a command's output to a log file.
+
+    The command never gets the file descriptor, because container root could keep it and fill the host's disk.
+
+    Raises:
+        NodeError: The output exceeds the size limit.
+    """
+    async with await trio.open_file(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        left = _MAX_RECORDED_BYTES
+        while data := await output.receive_some():
+            left -= len(data)
+            if left < 0:
+                raise NodeError(
+                    f"Cannot record the command's output: it exceeds the limit of {_MAX_RECORDED_BYTES} bytes"
+                )
+            await file.write(data)
+
+
+async def _handle_control(sockets: OperationWebsockets, command: Command, terminal: HostEnd | None) -> None:
+    """Handle signal and window resize messages on the control websocket, ignoring malformed ones.
+
+    The command is killed if the connection breaks, but not if the client closes it cleanly.
+    """
+    control = await sockets.get(CONTROL)
+    with suppress(trio.EndOfChannel):
+        while True:
+            with suppress(*MALFORMED_MESSAGE_ERRORS):
+                await _handle_control_message(json.loads(await control.receive()), command, terminal)
+    if control.is_broken:
+        command.signal(signal.SIGKILL)
+
+
+async def _kill_on_broken_output(sockets: OperationWebsockets, outputs: Sequence[Socket], command: Command) -> None:
+    """Kill a command if its output websockets break and the client never connected a control websocket."""
+    for output in outputs:
+        await output.wait_disconnected()
+    if sockets.find(CONTROL) is None and all(output.is_broken for output in outputs):
+        command.signal(signal.SIGKILL)
+
+
+async def _kill_on_disconnect(terminal: Socket, command: Command) -> None:
+    """Kill an interactive command when its websocket closes, cleanly or not, since no client can reattach."""
+    await terminal.wait_disconnected()
+    command.signal(signal.SIGKILL)
+
+
+async def _handle_control_message(message: Any, command: Command, terminal: HostEnd | None) -> None:
+    if message["command"] == "signal":
+        command.signal(int(message["signal"]))
+    elif message["command"] == "window-resize" and terminal is not None:
+        await terminal.resize(int(message["args"]["width"]), int(message["args"]["height"]))

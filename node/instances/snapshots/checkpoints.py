@@ -1,0 +1,230 @@
+"""Manage the CRIU checkpoints of containers, which are stored in the container's volume next to its rootfs.
+
+Checkpoints are used for stateful stops, stateful snapshots and live migration. Partial checkpoints left by a daemon
+crash are cleaned up at startup.
+"""
+
+import os
+import time
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.nic import hotplug
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.fsync import sync_directory
+from lxdnode.drivers.lxc import checkpoint
+from lxdnode.drivers.lxc.config_file import Mount, Nic, Part
+from lxdnode.drivers.lxc.containers import Runtime
+from lxdnode.drivers.lxc.criu import images as criu_images
+from lxdnode.drivers.lxc.criu.dump_args import PARENT_DIRECTORY, DumpTarget
+from lxdnode.drivers.lxc.criu.images import Pages
+from lxdnode.drivers.lxc.criu.precopy import PrecopyLimits
+from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import STATE
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
+from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+
+logger = structlog.get_logger(__name__)
+_LOG_LIMIT = 64 << 20
+"""Maximum number of bytes kept of a CRIU log."""
+
+
+def require_criu(message: str) -> None:
+    """Raise NodeError if CRIU is not installed. The message starts with `message`."""
+    if not checkpoint.is_installed():
+        raise NodeError(f"{message} CRIU isn't installed.")
+
+
+async def predump_settings(config: Mapping[str, str]) -> PrecopyLimits | None:
+    """Return the memory pre-dump settings for a live migration, from the `migration.incremental.memory` keys.
+
+    Returns None if pre-dumps are disabled or the kernel cannot track dirty pages.
+    """
+    if not is_true(config.get("migration.incremental.memory")) or not await checkpoint.can_track_memory():
+        return None
+    goal, iterations = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
+    return PrecopyLimits(int(goal or 70), int(iterations or 10))
+
+
+class Checkpoints:
+    """Creates and removes container checkpoints.
+
+    Methods take container IDs and raise DriverError with CRIU's output.
+    """
+
+    def __init__(self, node: Node, storage: Storage) -> None:
+        self._node = node
+        self._storage = storage
+
+    def checkpoint_path(self, id: str) -> Path:
+        """Return the directory for a container's checkpoint."""
+        container = expand(self._node.store.view(), id).container
+        return self._storage.container_path(container.pool, container.name) / STATE
+
+    async def prepare_restore(
+        self, id: str, parts: Iterable[Part], undo: Rollback, held: bool
+    ) -> checkpoint.Checkpoint:
+        """Create the host-side interfaces for a restore, and return the checkpoint to restore from.
+
+        Args:
+            held: Leave the restored processes frozen.
+
+        Raises:
+            DriverError: The container has a physical NIC, or an interface could not be created.
+        """
+        ends = {}
+        for nic in (part for part in parts if isinstance(part, Nic) and part.starts_as_pair):
+            if nic.type == "phys":  # liblxc itself rejects the physical NICs that it knows about.
+                raise DriverError(
+                    f"Cannot restore a checkpoint with physical host interface {nic.link}: remove NIC {nic.name} first"
+                )
+            undo.add(f"remove interface {nic.host_name}", hotplug.detach, nic, "")
+            ends[nic.name] = await trio.to_thread.run_sync(hotplug.create_pending_veth, nic)
+        return checkpoint.Checkpoint(self.checkpoint_path(id), ends, held)
+
+    def abort_restore(self, id: str) -> bool:
+        """Abort a container's CRIU restore, which fails its start. Return False if no restore is in progress."""
+        return checkpoint.abort_restore(
+            ContainerPaths(self._node.directory, expand(self._node.store.view(), id).name).logs
+        )
+
+    async def delete(self, id: str) -> None:
+        """Delete a container's checkpoint, if it has one."""
+        await fsutil.remove(self.checkpoint_path(id))
+
+    async def predump(self, runtime: Runtime, id: str, live: ContainerHandle, rounds: PrecopyLimits) -> list[Pages]:
+        """Pre-dump the memory of a running container iteratively, in preparation for `checkpointed`.
+
+        Raises:
+            DriverError: A pre-dump failed.
+        """
+        await self.delete(id)
+        self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent())
+        try:
+            return await runtime.precopy_memory(_subject(live, self._paths(live)), self.checkpoint_path(id), rounds)
+        except DriverError as error:
+            await self.delete(id)
+            self.clear_intent(id)
+            raise DriverError(f"migration pre-dump failed\n{error}") from None
+
+    @asynccontextmanager
+    async def checkpointed(
+        self,
+        runtime: Runtime,
+        id: str,
+        live: ContainerHandle,
+        *,
+        stop: bool,
+        predumps: Sequence[Pages] = (),
+        directory: Path | None = None,
+    ) -> AsyncIterator[None]:
+        """Checkpoint a running container, and keep it frozen during the block.
+
+        By default the container then resumes and the checkpoint is deleted. After any failure or daemon exit, the
+        container resumes and no checkpoint is kept.
+
+        Args:
+            stop: Stop the container after the block and keep the checkpoint. The caller must then call `clear_intent`.
+            predumps: Pre-dumps returned by `predump`.
+            directory: Alternative directory for the checkpoint, which is then always deleted afterwards.
+        """
+        state, is_kept = directory or self.checkpoint_path(id), stop and directory is None
+        if not predumps:
+            await fsutil.remove(state)
+        paths = self._paths(live)
+        self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(folder=str(directory or "")))
+        try:
+            async with runtime.dumped(_subject(live, paths), state, paths.logs, stop):
+                yield
+                if is_kept:
+                    await trio.to_thread.run_sync(_sync, state)
+                    self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(ends=True))
+        except BaseException as error:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(_save_dump_log, state, paths.logs)
+                await fsutil.remove(state)
+            self.clear_intent(id)
+            if isinstance(error, DriverError):
+                raise DriverError(f"snapshot dump failed\n{error}") from None
+            raise
+        if predumps:
+            pages = [one.written for one in (*predumps, criu_images.pages(state))]
+            logger.info("checkpointed container memory incrementally", container=live.running.name, pages=pages)
+        if not is_kept:
+            await fsutil.remove(state)
+            self.clear_intent(id)
+
+    def _paths(self, live: ContainerHandle) -> ContainerPaths:
+        return ContainerPaths(self._node.directory, live.running.name)
+
+    def clear_intent(self, id: str) -> None:
+        """Delete a container's checkpoint intent record."""
+        self._node.local_state.delete(CHECKPOINTS, id)
+
+    async def recover(self, running: Collection[str]) -> None:
+        """Complete stateful stops that a daemon crash interrupted, and delete partial checkpoints.
+
+        Args:
+            running: IDs of the running containers.
+        """
+        for id, intent in list(self._node.local_state.all(CHECKPOINTS, CheckpointIntent)):
+            with log_recovery_errors(container=id):
+                await self._recover_intent(id, intent, id in running)
+                self.clear_intent(id)
+
+    async def _recover_intent(self, id: str, intent: CheckpointIntent, runs: bool) -> None:
+        if intent.folder:
+            await fsutil.remove(Path(intent.folder))
+        container = self._node.store.view().get(CONTAINERS, id)
+        # Finalizing the move deletes the data of a container that has left.
+        if container is None or container.member != self._node.member:
+            return
+        if runs or not intent.ends:
+            await self.delete(id)
+            return
+        await self._node.store.transact(
+            lambda tx: instance_db.transition(tx, id, STOPPED, stateful=True, last_state__power="STOPPED"),
+            requestor=f"member:{self._node.member}",
+            request="record stateful stop",
+        )
+
+
+def _subject(live: ContainerHandle, paths: ContainerPaths) -> DumpTarget:
+    if not live.running.alive:  # The process that stands in for its init may be a hook on the host.
+        raise DriverError(f"Container {live.running.name} is not running")
+    mounts = [
+        part.path for plugged in live.attached_devices.values() for part in plugged.parts if isinstance(part, Mount)
+    ]
+    return DumpTarget(live.running.init, live.running.groups, paths.configuration, mounts)
+
+
+def _save_dump_log(state: Path, logs: Path) -> None:
+    """Copy the log of a failed CRIU dump to the container's log directory, where clients can read it."""
+    name = f"snapshot_dump_{time.strftime('%Y-%m-%dT%H:%M:%S')}.log"
+    with suppress(FileNotFoundError), Root(state, ()) as root:
+        (logs / name).write_bytes(root.read("dump.log", _LOG_LIMIT))
+
+
+def _sync(directory: Path) -> None:
+    """Flush all files and directories of a checkpoint to disk, so that it survives a power loss."""
+    for one in checkpoint.directories(directory):
+        with Root(one, ()) as state:
+            for name in state.list("/"):
+                if name != PARENT_DIRECTORY:
+                    with open(state.open(name)[0], "rb") as file:
+                        os.fsync(file.fileno())
+        sync_directory(one)
+    sync_directory(directory.parent)

@@ -1,0 +1,266 @@
+"""Queries and transaction functions for container snapshot records.
+
+Nothing here touches the host or writes the container's own record.
+"""
+
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import msgspec
+
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    SNAPSHOTS,
+    STATUS,
+    Container,
+    Devices,
+    Expanded,
+    Snapshot,
+    Status,
+    check_created,
+    overlay,
+)
+from lxdnode.node.instances.volatile import split
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage.snapshots_db import check_name
+from lxdnode.node.store.tables import Tx, View, in_batches
+
+KIND = "snapshot"
+"""Name index for snapshots. Names have the form `CONTAINER/SNAPSHOT`."""
+
+
+def url(container: str) -> str:
+    """Return the API URL of a container, for use as the source of snapshot events."""
+    return f"/1.0/containers/{container}"
+
+
+def list_snapshots(view: View, container: str) -> list[tuple[str, Snapshot]]:
+    """Return (ID, record) for each completed snapshot of the container with the given ID, oldest first."""
+    found = [(id, one) for id, one in view.all(SNAPSHOTS, container) if one.phase == "created"]
+    return sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name))
+
+
+def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
+    """Return (ID, record) of a container's snapshot, given the container ID and the snapshot's short name.
+
+    Raises:
+        NotFound: There is no such snapshot.
+    """
+    for id, snapshot in list_snapshots(view, container):
+        if snapshot.name == name:
+            return id, snapshot
+    raise NotFound(f"Snapshot '{name}' not found")
+
+
+def unfinished(view: View, member: int) -> Iterator[tuple[str, Container, str, Snapshot]]:
+    """Yield (container ID, container, snapshot ID, snapshot) for a member's snapshots being created or deleted."""
+    for container_id in sorted(view.state.groups(SNAPSHOTS.name)):
+        container = view.get(CONTAINERS, container_id)
+        if container is None or container.member != member:
+            continue
+        for id, snapshot in view.all(SNAPSHOTS, container_id):
+            if snapshot.phase != "created":
+                yield container_id, container, id, snapshot
+
+
+def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
+    """Return a snapshot as an expanded container named `CONTAINER/SNAPSHOT`.
+
+    Raises:
+        NotFound: The container no longer exists.
+    """
+    owner = view.get(CONTAINERS, container)
+    if owner is None:
+        raise NotFound
+    config, kept = split(snapshot.config)
+    was = msgspec.structs.replace(
+        owner,
+        name=f"{owner.name}/{snapshot.name}",
+        architecture=snapshot.architecture,
+        description=snapshot.description,
+        ephemeral=snapshot.ephemeral,
+        config=config,
+        devices=snapshot.devices,
+        profiles=snapshot.profiles,
+        created_at=snapshot.created_at,
+        volume=owner.volume if snapshot.volume is None else snapshot.volume,
+        volume_description=owner.volume_description if snapshot.volume is None else snapshot.volume_description,
+    )
+    profiles = [profile for one in snapshot.profiles if (profile := view.get(PROFILES, one)) is not None]
+    expanded = overlay(profiles, snapshot.config, snapshot.devices)
+    status = Status(volatile=kept, last_used_at=snapshot.last_used_at, stateful=snapshot.stateful)
+    return Expanded(container, was, status, snapshot.config, [profile.name for profile in profiles], *expanded)
+
+
+def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0) -> None:
+    """Insert a pending snapshot record with the container's current configuration.
+
+    Raises:
+        NodeError: The name is already in use.
+    """
+    check_name(name)
+    owner, status = _parent_container(tx, container), tx.get(STATUS, container) or Status()
+    snapshot = Snapshot(
+        name=name,
+        phase="pending",
+        architecture=owner.architecture,
+        description=owner.description,
+        ephemeral=owner.ephemeral,
+        config=owner.config | status.volatile,
+        devices=owner.devices,
+        profiles=owner.profiles,
+        created_at=time.time(),
+        last_used_at=status.last_used_at,
+        stateful=stateful,
+        volume=owner.volume,
+        volume_description=owner.volume_description,
+        expires_at=expires_at,
+    )
+    _put_new(tx, container, id, owner.name, snapshot)
+
+
+def _put_new(tx: Tx, container: str, id: str, owner: str, snapshot: Snapshot) -> None:
+    full = f"{owner}/{snapshot.name}"
+    try:
+        tx.register_name(KIND, full, id)
+    except AlreadyExists:
+        raise NodeError(f"Snapshot '{full}' already exists") from None
+    tx.put(SNAPSHOTS, id, snapshot, container)
+
+
+def add(tx: Tx, container: str, snapshot: Snapshot) -> None:
+    """Insert the record of a snapshot whose volume was copied or imported together with its container."""
+    owner = _parent_container(tx, container)
+    profiles = [profile for one in snapshot.profiles if (profile := tx.get(PROFILES, one)) is not None]
+    devices = with_root_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
+    _put_new(tx, container, str(uuid.uuid4()), owner.name, msgspec.structs.replace(snapshot, devices=devices))
+    tx.event("container-created", url(f"{owner.name}/{snapshot.name}"))
+
+
+def change_pool(tx: Tx, container: str, pool: str) -> None:
+    """Point the root disks of all snapshots of a container at the pool to which the container has moved."""
+    for id, snapshot in list(tx.all(SNAPSHOTS, container)):
+        devices = with_root_pool(snapshot.devices, as_container(tx, container, snapshot).devices, pool)
+        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, devices=devices), container)
+
+
+def with_root_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
+    """Return the local devices of a container or snapshot with the root disk on `pool`.
+
+    If the pool changes, a root disk inherited from a profile becomes a local device and keeps its size.
+    """
+    roots = [name for name, device in expanded.items() if is_root(device)]
+    if len(roots) == 1 and expanded[roots[0]].get("pool") == pool:
+        return devices
+    name = next((one for one in roots if one in devices), roots[0] if roots else "root")
+    disk = expanded.get(name, {"type": "disk", "path": "/"})
+    return devices | {name: disk | {"pool": pool}}
+
+
+def mark_created(tx: Tx, container: str, id: str) -> None:
+    """Mark a pending snapshot as created."""
+    owner, snapshot = _parent_container(tx, container), get(tx, container, id)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="created"), container)
+    full = f"{owner.name}/{snapshot.name}"
+    tx.event("container-created", url(full))
+    tx.event("container-snapshot-created", url(owner.name), snapshot_name=full)
+
+
+def rename(tx: Tx, container: str, id: str, new: str) -> None:
+    """Rename a snapshot record.
+
+    Raises:
+        Invalid: The new name is invalid.
+        AlreadyExists: The new name is in use.
+    """
+    check_name(new)
+    owner, snapshot = _parent_container(tx, container), get(tx, container, id)
+    old_name, new_name = f"{owner.name}/{snapshot.name}", f"{owner.name}/{new}"
+    check_name_available(tx, new_name)
+    tx.release_name(KIND, old_name)
+    tx.register_name(KIND, new_name, id)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, name=new), container)
+    tx.event("container-snapshot-renamed", url(old_name), new_name=new_name, snapshot_name=old_name)
+
+
+def set_expiry(tx: Tx, container: str, id: str, expires_at: float) -> None:
+    """Set the Unix time at which a snapshot expires. 0 means never."""
+    snapshot = get(tx, container, id)
+    if snapshot.expires_at != expires_at:
+        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, expires_at=expires_at), container)
+
+
+def check_name_available(view: View, full: str) -> None:
+    """Raise AlreadyExists if a snapshot with the given `CONTAINER/SNAPSHOT` name exists."""
+    if view.find(KIND, full) is not None:
+        raise AlreadyExists(f"Name '{full}' already in use")
+
+
+def mark_deleting(tx: Tx, container: str, id: str) -> None:
+    """Mark a snapshot as being deleted, so that its volume is removed even if the daemon crashes."""
+    snapshot = get(tx, container, id)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="deleting"), container)
+
+
+def delete_record(tx: Tx, container: str, id: str) -> None:
+    """Delete a snapshot's records, if they exist, after its volume was removed."""
+    owner, snapshot = tx.get(CONTAINERS, container), tx.get(SNAPSHOTS, id, container)
+    if owner is None or snapshot is None:
+        return
+    full = f"{owner.name}/{snapshot.name}"
+    tx.release_name(KIND, full)
+    tx.delete(SNAPSHOTS, id, container)
+    if snapshot.phase != "pending":
+        tx.event("container-snapshot-deleted", url(full), snapshot_name=full)
+
+
+def delete_all_records(tx: Tx, container: str) -> None:
+    """Delete all snapshot records of a container that is being deleted."""
+    for id in sorted(tx.raw_records(SNAPSHOTS.name, container)):
+        delete_record(tx, container, id)
+
+
+def batched_deletions(view: View, container: str, last: Callable[[Tx], None]) -> Iterator[Callable[[Tx], None]]:
+    """Yield transaction functions that delete a container's snapshot records in batches, followed by `last`.
+
+    Each must run in its own transaction. One batch is left for `last` to delete with `delete_all_records`.
+    """
+
+    def delete_batch(ids: list[str], tx: Tx) -> None:
+        for id in ids:
+            delete_record(tx, container, id)
+
+    for ids in in_batches(view.raw_records(SNAPSHOTS.name, container))[1:]:
+        yield partial(delete_batch, ids)
+    yield last
+
+
+def rename_parent(tx: Tx, container: str, old: str, new: str) -> None:
+    """Update the full names of a container's snapshots after the container is renamed."""
+    for id, snapshot in list(tx.all(SNAPSHOTS, container)):
+        tx.release_name(KIND, f"{old}/{snapshot.name}")
+        tx.register_name(KIND, f"{new}/{snapshot.name}", id)
+
+
+def _parent_container(tx: Tx, container: str) -> Container:
+    owner = tx.get(CONTAINERS, container)
+    if owner is None:
+        raise NotFound
+    check_created(owner)
+    return owner
+
+
+def get(view: View, container: str, id: str) -> Snapshot:
+    """Return a snapshot record by ID.
+
+    Raises:
+        NotFound: There is no such snapshot.
+    """
+    snapshot = view.get(SNAPSHOTS, id, container)
+    if snapshot is None:
+        raise NotFound
+    return snapshot

@@ -1,0 +1,46 @@
+"""Freeze a container while its files are copied, to get a consistent copy.
+
+The container is always unfrozen afterwards. If the daemon crashes, the next daemon process unfreezes it, because its
+record says that it is running.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import trio
+
+from lxdnode.drivers.storage.base import Freezer
+from lxdnode.node.instances.running.handle import ContainerHandle
+
+
+def freezer_for(live: ContainerHandle | None) -> Freezer | None:
+    """Return a context manager factory that freezes a container, or None if it is stopped or already frozen.
+
+    The caller must hold the container's lock, so that only one freeze is active at a time.
+    """
+    return None if live is None or live.is_frozen else _Freezer(live)
+
+
+@dataclass(frozen=True)
+class _Freezer:
+    live: ContainerHandle
+
+    @asynccontextmanager
+    async def __call__(self) -> AsyncIterator[None]:
+        live = self.live
+        if not live.running.alive:  # It has exited in the meantime.
+            yield
+            return
+        live.pausing = True
+        try:
+            await live.running.freeze(True)
+            yield
+        finally:
+            with trio.CancelScope(shield=True):
+                if live.running.alive:
+                    await live.running.freeze(False)
+                live.pausing = False
+
+    async def wait_stopped(self) -> None:
+        await self.live.running.init.wait()

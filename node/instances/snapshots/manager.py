@@ -1,0 +1,329 @@
+"""Create, rename, delete and restore snapshots of this member's containers, with crash recovery."""
+
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.keys import expiry_time
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.intents import SNAPSHOTS, SnapshotIntent, readable
+from lxdnode.node.instances.lifecycle import SCHEDULED, Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Container, expand
+from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
+from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.snapshots import checkpoints
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import Tx
+
+logger = structlog.get_logger(__name__)
+_NO_STATE = "Stateful snapshot restore requested by snapshot is stateless"
+
+
+class Snapshots:
+    """Manager for the container snapshots on this member.
+
+    Methods take a container ID and a snapshot's short name. They raise NodeError with LXD's messages, or DriverError if
+    a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+        self._node = node
+        self._storage = storage
+        self._volumes = storage.snapshots
+        self._containers = containers
+
+    async def create(
+        self, container: str, name: str, stateful: bool, requestor: str, expires_at: float | None = None
+    ) -> str:
+        """Create a snapshot of a running or stopped container and return its name.
+
+        Args:
+            name: "" to follow `snapshots.pattern`.
+            expires_at: A Unix time, 0 for never, or None to follow `snapshots.expiry`.
+        """
+        await self._node.wait_until_ready()
+        if stateful:
+            self._check_can_checkpoint(container)
+        async with self._node.locks.hold(container, "snapshot"):
+            return await self.create_locked(container, name, stateful, requestor, expires_at)
+
+    async def create_locked(
+        self,
+        container: str,
+        name: str,
+        stateful: bool,
+        requestor: str,
+        expires_at: float | None = None,
+        on_confirm: Callable[[Tx], None] = lambda tx: None,
+    ) -> str:
+        """Create a snapshot as `create` does, for a caller that already holds the container's lock.
+
+        Args:
+            on_confirm: Runs in the transaction that confirms the snapshot. If it raises, the snapshot is deleted.
+        """
+        id = str(uuid.uuid4())
+        name, expiry = await self._name_and_expiry(container, name, expires_at)
+
+        def confirm(tx: Tx) -> None:
+            snapshot_db.mark_created(tx, container, id)
+            on_confirm(tx)
+
+        async with Rollback() as undo:
+            owner = readable(self._node, container)
+            self._node.store.dry_run(lambda tx: snapshot_db.reserve(tx, container, id, name))
+            await self._volumes.check_no_orphan(owner.pool, owner.name, name)
+            request = f"snapshot {owner.name}/{name}"
+            await self._node.store.transact(
+                lambda tx: snapshot_db.reserve(tx, container, id, name, stateful=stateful, expires_at=expiry),
+                requestor=requestor,
+                request=request,
+                waits=True,
+            )
+            undo.add("delete the snapshot record", self._delete_record, container, id)
+            undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.name, name)
+            async with self._with_checkpoint(container, stateful):
+                freeze = None if stateful else freezer_for(self._containers.runner.live(container))
+                with interruptible():
+                    await self._volumes.create(owner.pool, owner.name, name, freeze)
+            point_of_no_return()
+            await self._node.store.transact(confirm, requestor=requestor, request=request, undo=undo)
+        await self._node.watermark.advance()  # Crash recovery from an older database state would delete the snapshot.
+        return name
+
+    async def _name_and_expiry(self, container: str, name: str, expires_at: float | None) -> tuple[str, float]:
+        """Return a new snapshot's name and expiry time, defaulting to `snapshots.pattern` and `snapshots.expiry`."""
+        view, now = self._node.store.view(), datetime.now(local_zone())
+        config = expand(view, container).config
+        try:
+            if not name:
+                existing = {snapshot.name for _, snapshot in view.all(SNAPSHOT_RECORDS, container)}
+                pattern = config.get("snapshots.pattern") or DEFAULT_PATTERN
+                name = await trio.to_thread.run_sync(snapshot_name, pattern, now, existing)
+            return name, expiry_time(config.get("snapshots.expiry", ""), now) if expires_at is None else expires_at
+        except ValueError as error:
+            raise NodeError(str(error)) from None
+
+    def _check_can_checkpoint(self, container: str) -> ContainerHandle:
+        live = self._containers.runner.live(container)
+        if live is None:
+            raise NodeError("Unable to create a stateful snapshot. The container isn't running.")
+        checkpoints.require_criu("Unable to create a stateful snapshot.")
+        return live
+
+    @asynccontextmanager
+    async def _with_checkpoint(self, container: str, stateful: bool) -> AsyncIterator[None]:
+        """For a stateful snapshot, keep the container frozen with a checkpoint in its volume during the block."""
+        if not stateful:
+            yield
+            return
+        runner, live = self._containers.runner, self._check_can_checkpoint(container)
+        async with runner.checkpoints.checkpointed(runner.runtime, container, live, stop=False):
+            yield
+
+    async def rename(self, container: str, name: str, new: str, requestor: str) -> None:
+        """Rename a snapshot and its volume."""
+        await self._node.wait_until_ready()
+        async with self._containers.queued(container, "rename a snapshot"), Rollback() as undo:
+            self._containers.check_not_pinned(container)
+            await self._containers.renames.retry_rollback(container)
+            owner, id = self._get_container(container), self._find(container, name)
+            self._node.store.dry_run(lambda tx: snapshot_db.rename(tx, container, id, new))
+            await self._containers.root_volumes.recover_snapshot_rename(id)
+            self._node.local_state.put(SNAPSHOTS, id, SnapshotIntent("rename", container, (name, new)))
+            undo.add(
+                f"rename the snapshot volume back to {name}", self._containers.root_volumes.recover_snapshot_rename, id
+            )
+            await self._volumes.rename(owner.pool, (owner.name, name), (owner.name, new))
+            await self._node.store.transact(
+                lambda tx: snapshot_db.rename(tx, container, id, new),
+                requestor=requestor,
+                request=f"rename snapshot {owner.name}/{name}",
+                undo=undo,
+            )
+        self._clear_intent(id)
+
+    async def delete(self, container: str, name: str, requestor: str, expired_by: float | None = None) -> None:
+        """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
+
+        def mark_deleting(tx: Tx, id: str) -> None:
+            # Checked in the transaction: another member may have postponed the expiry, or taken the container.
+            if expired_by is not None:
+                is_own = expand(tx, container).container.member == self._node.member
+                if not is_own or not 0 < snapshot_db.get(tx, container, id).expires_at <= expired_by:
+                    raise NodeError(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
+            snapshot_db.mark_deleting(tx, container, id)
+
+        async with self._containers.queued(container, "delete a snapshot" if expired_by is None else SCHEDULED):
+            self._containers.check_not_pinned(container)
+            owner, id = self._get_container(container), self._find(container, name)
+            await self._node.store.transact(
+                partial(mark_deleting, id=id),
+                requestor=requestor,
+                request=f"delete snapshot {owner.name}/{name}",
+                waits=True,
+            )
+            await self._volumes.delete(owner.pool, owner.name, name)
+            await self._delete_record(container, id)
+
+    async def restore(self, container: str, name: str, stateful: bool, requestor: str) -> None:
+        """Restore a container's files and configuration from a snapshot.
+
+        A running container is killed and started again. If restoring the files fails, it stays stopped and partly
+        restored.
+
+        Args:
+            stateful: Start the container from the snapshot's checkpoint.
+        """
+        await self._node.wait_until_ready()
+        async with self._containers.exclusive(container, "restore"):
+            owner = self._get_container(container)
+            name = name.removeprefix(f"{owner.name}/")
+            try:
+                id = self._find(container, name)
+            except NotFound:
+                raise NodeError(f"snapshot {owner.name}/{name} does not exist") from None
+            if stateful and not snapshot_db.get(self._node.store.view(), container, id).stateful:
+                raise NodeError(_NO_STATE)
+            if stateful:
+                checkpoints.require_criu("Failed to restore container state.")
+            self._node.store.dry_run(lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host))
+            self._snapshots_destroyed_by_restore(container, owner, id)  # For validation only.
+            self._node.store.check_quorum()
+            await self._containers.root_volumes.recover_snapshot_rename(id)
+            runs = self._containers.runner.live(container) is not None
+            intent = SnapshotIntent("start", container, runs=runs or stateful, stateful=stateful)
+            try:
+                if runs:
+                    self._node.local_state.put(SNAPSHOTS, id, intent)
+                async with self._containers.stopped(container, stateful=stateful):
+                    self._node.local_state.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
+                    await self._restore_volume_and_records(container, id, requestor, stateful)
+                    self._node.local_state.put(SNAPSHOTS, id, intent)
+            except Exception:  # After any failure, the container may be used again.
+                self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
+                raise
+            self._clear_intent(id)
+
+    def _snapshots_destroyed_by_restore(self, container: str, owner: Container, id: str) -> dict[str, str]:
+        """Return the names, by ID, of the newer snapshots that restoring a snapshot would destroy.
+
+        Raises:
+            NodeError: Snapshots would be destroyed and `zfs.remove_snapshots` is not enabled.
+        """
+        pool = self._storage.driver(owner.pool)
+        snapshots = dict(snapshot_db.list_snapshots(self._node.store.view(), container))
+        newer = {one: snapshots[one].name for one in [*snapshots][[*snapshots].index(id) + 1 :]}
+        if not newer or not pool.capabilities.restore_deletes_newer:
+            return {}
+        if not is_true(owner.volume.get("zfs.remove_snapshots") or pool.config.get("volume.zfs.remove_snapshots")):
+            raise NodeError(
+                "ZFS can only restore from the latest snapshot. Delete newer snapshots or copy the snapshot into a new "
+                f'container instead, or let a restore remove them: set "zfs.remove_snapshots" of volume {owner.name}'
+            )
+        return newer
+
+    async def _restore_volume_and_records(self, container: str, id: str, requestor: str, stateful: bool) -> None:
+        view = self._node.store.view()
+        owner, snapshot = self._get_container(container), snapshot_db.get(view, container, id)
+        lost = self._snapshots_destroyed_by_restore(container, owner, id)
+        await self._volumes.restore(owner.pool, owner.name, snapshot.name, owner.volume)
+        self._containers.runner.rootfs_shifter.clear_intent(container)
+        if not stateful:
+            await self._containers.runner.checkpoints.delete(container)
+
+        def write(tx: Tx) -> None:
+            # That report describes the previous files and their ID map.
+            if self._containers.runner.reports.pending_report(container):
+                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
+            instance_db.restore_snapshot(tx, container, id, self._containers.host, stateful=stateful)
+
+        request = f"restore snapshot {owner.name}/{snapshot.name}"
+        # Their data is gone, so no record may list them as available. One transaction cannot hold many.
+        for newer in lost:
+            condemn = partial(snapshot_db.mark_deleting, container=container, id=newer)
+            await self._node.store.transact_until_committed(condemn, requestor=requestor, request=request)
+        await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
+        after = expand(self._node.store.view(), container)
+        self._containers.runner.maas.schedule_sync(after, expand(view, container))
+        await self._containers.root_volumes.apply_quota(after)
+        for newer, name in lost.items():
+            await self._volumes.delete(owner.pool, owner.name, name)
+            with suppress(Unavailable):  # The deletion is queued, and the restore is complete without it.
+                await self._delete_record(container, newer)
+
+    # Crash recovery
+
+    async def recover(self) -> None:
+        """Complete interrupted snapshot renames and restores, and delete partly created or deleted snapshots.
+
+        A restore that fails here is not retried: the container may be used afterwards, and a retry would overwrite
+        those changes.
+        """
+        for id, intent in list(self._node.local_state.all(SNAPSHOTS, SnapshotIntent)):
+            with log_recovery_errors(snapshot=id):
+                try:
+                    await self._recover_intent(id, intent)
+                except Exception as error:  # A restore intent must not survive any kind of failure.
+                    if intent.work == "rename":
+                        raise
+                    name = self._containers.runner.reports.name(intent.container)
+                    logger.error(
+                        "container may be partly restored: restore the snapshot again", container=name, exc_info=error
+                    )
+                self._clear_intent(id)
+        incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)
+        for container, owner, id, snapshot in list(incomplete):
+            with log_recovery_errors(snapshot=f"{owner.name}/{snapshot.name}"):
+                await self._volumes.delete(owner.pool, owner.name, snapshot.name)
+                await self._delete_record(container, id)
+
+    async def _recover_intent(self, id: str, intent: SnapshotIntent) -> None:
+        if intent.work == "rename":
+            await self._containers.root_volumes.recover_snapshot_rename(id)
+            return
+        try:
+            self._get_container(intent.container)
+            snapshot_db.get(self._node.store.view(), intent.container, id)
+        except NotFound:
+            return
+        requestor = f"member:{self._node.member}"
+        if intent.work == "restore":
+            await self._restore_volume_and_records(intent.container, id, requestor, intent.stateful)
+        if intent.runs and self._containers.runner.live(intent.container) is None:  # This makes it autostart.
+            await self._node.store.transact(
+                lambda tx: instance_db.transition(tx, intent.container, STOPPED, last_state__power="RUNNING"),
+                requestor=requestor,
+                request="schedule restart after snapshot restore",
+            )
+
+    def _clear_intent(self, id: str) -> None:
+        self._node.local_state.delete(SNAPSHOTS, id, durably=True)
+
+    async def _delete_record(self, container: str, id: str) -> None:
+        await self._node.delete_records(
+            lambda tx: snapshot_db.delete_record(tx, container, id), "delete record of snapshot"
+        )
+
+    def _get_container(self, container: str) -> Container:
+        found = self._node.store.view().get(CONTAINERS, container)
+        if found is None:
+            raise NotFound
+        return found
+
+    def _find(self, container: str, name: str) -> str:
+        return snapshot_db.find(self._node.store.view(), container, name)[0]

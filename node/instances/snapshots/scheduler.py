@@ -1,0 +1,218 @@
+"""Take the scheduled snapshots of this member's containers, and delete expired ones.
+
+Each container has a `ScheduleCursor` in the database. The transaction that confirms a scheduled snapshot also advances
+the cursor, so a due time yields exactly one snapshot whichever daemon or member handles it. Rejected: matching the
+schedule against the current minute, as LXD does, which skips every due time that falls into a restart."""
+
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
+from lxdnode.node.instances.lifecycle import SCHEDULED
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, ScheduleCursor, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.snapshots.manager import Snapshots
+from lxdnode.node.profiles import snapshot_keys
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+
+_MIN_SCAN_INTERVAL = 0.5
+"""Minimum seconds between scans, so that a burst of changes causes only a few scans."""
+_MAX_SLEEP = 60.0
+"""Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
+_RETRY_INTERVAL = 30.0
+_MAX_CONCURRENT_JOBS = 4
+_CLOCK_ERROR = 86400.0
+"""A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
+_SCAN_BATCH_SIZE = 64
+Job = Callable[[str], Awaitable[None]]
+"""A scheduler job. It takes a container ID and does nothing if it is no longer due."""
+
+
+class Scheduler:
+    """Takes snapshots according to `snapshots.schedule` and deletes expired snapshots.
+
+    Args:
+        spawn: Starts a background task that may run until the daemon stops.
+    """
+
+    def __init__(self, node: Node, snapshots: Snapshots, spawn: Callable[..., None]) -> None:
+        self._node = node
+        self._snapshots = snapshots
+        self._spawn = spawn
+        self._wake = trio.Event()
+        self._active: set[tuple[Job, str]] = set()
+        self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_JOBS)
+
+    async def run(self, log: RaftNode) -> None:
+        """Start snapshot and expiry jobs as they become due, until cancelled."""
+        await self._node.ready.wait()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._watch, log)
+            while not self._node.shutdown.is_set():
+                self._wake = trio.Event()
+                with trio.move_on_after(min(max(await self._scan() - time.time(), 0), _MAX_SLEEP)):
+                    await self._wake.wait()
+                await trio.sleep(_MIN_SCAN_INTERVAL)
+
+    async def _watch(self, log: RaftNode, task_status: trio.TaskStatus[None]) -> None:
+        async with log.watch(CONTAINERS.name, STATUS.name, PROFILES.name, SNAPSHOTS.name) as changes:
+            task_status.started()
+            async for _ in changes:
+                self._wake.set()
+
+    async def _scan(self) -> float:
+        """Start the jobs that are due, and return the Unix time of the next one."""
+        view, earliest = self._node.store.view(), math.inf
+        for count, (id, container) in enumerate(view.all(CONTAINERS), 1):
+            if container.member == self._node.member and container.phase == "created":
+                for job, due in self._jobs(expand(view, id)):
+                    if due > time.time():
+                        earliest = min(earliest, due)
+                    elif (job, id) not in self._active:
+                        self._active.add((job, id))
+                        self._spawn(self._run_job, job, id)
+            if count % _SCAN_BATCH_SIZE == 0:
+                await trio.lowlevel.checkpoint()
+        return earliest
+
+    def _jobs(self, found: Expanded) -> Iterator[tuple[Job, float]]:
+        yield self._take, _next_due(found)
+        if _needs_new_cursor(found):
+            yield self._reset_cursor, 0
+        snapshots = self._node.store.view().all(SNAPSHOTS, found.id)
+        dates = (one.expires_at for _, one in snapshots if one.expires_at and one.phase == "created")
+        yield self._expire, min(dates, default=math.inf)
+
+    async def _run_job(self, job: Job, id: str) -> None:
+        try:
+            await job(id)
+        except Exception as error:  # One container must not stop the jobs of the others.
+            if found := self._local_container(id):
+                logger.error(
+                    "scheduled snapshot or expiry failed",
+                    container=found.name,
+                    error=error_message(error),
+                    retry_in=_RETRY_INTERVAL,
+                    exc_info=error if is_internal_error(error) else None,
+                )
+                await trio.sleep(_RETRY_INTERVAL)
+        self._active.remove((job, id))
+        self._wake.set()
+
+    def _local_container(self, id: str) -> Expanded | None:
+        """Return a container, or None if it has been deleted or is leaving this member."""
+        view = self._node.store.view()
+        container = view.get(CONTAINERS, id)
+        is_own = container and container.member == self._node.member and container.phase == "created"
+        return expand(view, id) if is_own else None
+
+    async def _reset_cursor(self, id: str) -> None:
+        def reset(tx: Tx) -> str | None:
+            found = expand(tx, id)
+            if not _needs_new_cursor(found):
+                return None
+            _put_cursor(tx, found, schedule := _active_schedule(found), time.time())
+            return schedule
+
+        if found := self._local_container(id):
+            request = f"update the snapshot schedule of {found.name}"
+            schedule = await self._node.store.transact(reset, requestor=self._requestor, request=request)
+            if schedule is not None:
+                logger.info("snapshot schedule changed", container=found.name, schedule=schedule or "inactive")
+
+    async def _take(self, id: str) -> None:
+        await self._until_idle(id)
+        async with self._limiter, self._node.locks.hold(id, SCHEDULED):
+            found = self._local_container(id)
+            if found is None or _next_due(found) > time.time():
+                return
+            advance = partial(_advance_cursor, before=found, now=time.time())
+            await self._snapshots.create_locked(id, "", False, self._requestor, on_confirm=advance)
+
+    async def _expire(self, id: str) -> None:
+        for _, snapshot in snapshot_db.list_snapshots(self._node.store.view(), id):
+            if 0 < snapshot.expires_at <= time.time():
+                await self._until_idle(id)
+                async with self._limiter:
+                    await self._snapshots.delete(id, snapshot.name, self._requestor, expired_by=time.time())
+
+    async def _until_idle(self, id: str) -> None:
+        """Wait for a container's current operation to finish, without occupying a concurrency slot."""
+        if self._node.locks.holder(id):
+            async with self._node.locks.hold(id, SCHEDULED):
+                pass
+
+    async def before_start(self, found: Expanded) -> None:
+        """Take the `@startup` snapshot of a container, if it has that schedule. The caller holds its lock."""
+        if not snapshot_keys.has_startup(found.config.get("snapshots.schedule", "")):
+            return
+        try:
+            await self._node.wait_until_ready()
+            await self._snapshots.create_locked(found.id, "", False, self._requestor)
+        except Unavailable as error:  # Containers must be able to start without a quorum.
+            logger.error("startup snapshot was not taken", container=found.name, error=str(error))
+        except (NodeError, DriverError) as error:
+            raise NodeError(f"Cannot take the @startup snapshot that snapshots.schedule requires: {error}") from None
+
+    @property
+    def _requestor(self) -> str:
+        return f"member:{self._node.member}"
+
+
+def _active_schedule(found: Expanded) -> str:
+    """Return the snapshot schedule that applies to a container in its present state, or "" if none does."""
+    # A container that restarts, or that stopped with its host, counts as running.
+    will_start = found.config.get("volatile.last_state.power") == "RUNNING"
+    is_running = found.status.state != STOPPED or (will_start and not is_false(found.config.get("boot.autostart")))
+    if not is_running and not is_true(found.config.get("snapshots.schedule.stopped")):
+        return ""
+    schedule = found.config.get("snapshots.schedule", "")
+    try:
+        snapshot_keys.check_schedule(schedule)
+    except ValueError:
+        return ""  # Stored by a release that did not know the key. Each start logs a warning.
+    return schedule
+
+
+def _next_due(found: Expanded) -> float:
+    """Return the Unix time at which a container's next scheduled snapshot is due.
+
+    A due time that passed while the container was running still counts after it stops.
+    """
+    cursor = found.status.schedule
+    if cursor is None or cursor.schedule != found.config.get("snapshots.schedule"):
+        return math.inf
+    return snapshot_keys.next_due(cursor.schedule, found.id, cursor.done_until)
+
+
+def _needs_new_cursor(found: Expanded) -> bool:
+    cursor = found.status.schedule or ScheduleCursor()
+    if cursor.done_until > time.time() + _CLOCK_ERROR:
+        return True
+    return cursor.schedule != _active_schedule(found) and _next_due(found) > time.time()
+
+
+def _put_cursor(tx: Tx, found: Expanded, schedule: str, now: float) -> None:
+    cursor = ScheduleCursor(schedule=schedule, done_until=now) if schedule else None
+    tx.put(STATUS, found.id, msgspec.structs.replace(found.status, schedule=cursor))
+
+
+def _advance_cursor(tx: Tx, before: Expanded, now: float) -> None:
+    """Mark all scheduled snapshots up to `now` as done. After a long outage, one snapshot replaces all missed ones."""
+    found = expand(tx, before.id)
+    if (found.container.member, found.status.schedule) != (before.container.member, before.status.schedule):
+        raise NodeError(f'Cannot take the scheduled snapshot of "{found.name}": its member or schedule has changed')
+    _put_cursor(tx, found, before.config["snapshots.schedule"], now)

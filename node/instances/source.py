@@ -1,0 +1,89 @@
+"""Sources of a new container: an image, another container, a snapshot, a backup, a migration, or none."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from lxdnode.node.images.records import Remote
+from lxdnode.node.instances.migrations.sink import ContainerSink
+from lxdnode.node.instances.records import Container, Snapshot
+from lxdnode.node.migration.messages import Subvolume
+
+
+@dataclass(frozen=True, kw_only=True)
+class ContainerSource:
+    """The source of a new container, with the defaults that the container inherits from it.
+
+    This base class itself stands for an empty container.
+
+    Attributes:
+        volume: Configuration of the root volume.
+        resources: Names of other containers to list in the operation's resources.
+    """
+
+    architecture: str = ""
+    config: dict[str, str] = field(default_factory=dict)
+    devices: dict[str, dict[str, str]] = field(default_factory=dict)
+    profiles: list[str] | None = None
+    volume: dict[str, str] = field(default_factory=dict)
+    trigger: str = "create"
+    resources: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class ImageSource(ContainerSource):
+    """Container source: an image in this cluster, identified by its full fingerprint."""
+
+    fingerprint: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class RemoteImageSource(ContainerSource):
+    """Container source: an image on a remote server. It is replaced by a local image source after the download."""
+
+    source: Remote
+    secret: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class CopySource(ContainerSource):
+    """Container source: another container on this member, and the snapshots to copy with it."""
+
+    id: str
+    container: Container
+    snapshots: tuple[Snapshot, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RemoteCopySource(ContainerSource):
+    """Container source: a container or snapshot on another member, transferred with the migration protocol."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SnapshotSource(ContainerSource):
+    """Container source: a named snapshot of a container on this member."""
+
+    id: str
+    container: Container
+    snapshot: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackupSource(ContainerSource):
+    """Container source: a decompressed backup tarball and the snapshots in it.
+
+    Attributes:
+        backend: Storage driver whose send streams the backup holds, or "" for plain files.
+        inner: Nested subvolumes, each of which has its own send stream.
+    """
+
+    path: Path
+    snapshots: tuple[Snapshot, ...]
+    backend: str = ""
+    inner: tuple[Subvolume, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class MigrationSource(ContainerSource):
+    """Container source: an incoming migration from another server."""
+
+    sink: ContainerSink

@@ -1,0 +1,143 @@
+"""Build the container state objects for `GET /1.0/containers/NAME/state` and for container listings.
+
+For a listing (API extension `container_full`), all members are queried in parallel.
+"""
+
+from collections.abc import Collection
+from typing import Any
+
+import structlog
+import trio
+
+from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.load import scaled_timeout
+from lxdnode.drivers.lxc import usage
+from lxdnode.drivers.lxc.blocking_io import run_blocking
+from lxdnode.drivers.lxc.netlink import Interface, interface_names
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.records import CONTAINERS, STATUS_CODES, STOPPED, Expanded, expand
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+
+logger = structlog.get_logger(__name__)
+
+PATH = "/internal/containers/states"
+_MAX_CONCURRENT_READS = 4
+"""Number of containers read concurrently. More threads would only compete with the event loop for the GIL."""
+_SLOT_TIMEOUT = 0.25
+"""Seconds after which a slow container no longer counts towards `_MAX_CONCURRENT_READS`."""
+_READ_TIMEOUT = 3.0
+"""Seconds, on an idle host, after which a listing omits a container's state. Container root can block the read."""
+States = dict[str, Any]
+"""API state objects by container ID."""
+_NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
+
+
+async def read(runner: Runner, found: Expanded, host_interfaces: dict[int, str] | None = None) -> dict[str, Any]:
+    """Return the API state object of a container on this member.
+
+    Args:
+        host_interfaces: The host's interface names by index, if already known.
+    """
+    live = runner.live(found.id)
+    status = runner.state(found.id)
+    shown: dict[str, Any] = {"status": status, "status_code": STATUS_CODES[status]}
+    if live is None or status == STOPPED:
+        empty = {"disk": None, "network": None, "memory": _NO_MEMORY, "pid": 0, "processes": 0, "cpu": {"usage": 0}}
+        return shown | empty
+    used = await run_blocking(found.id, usage.read, live.running, runner.layout)
+    if host_interfaces is None:
+        host_interfaces = await trio.to_thread.run_sync(interface_names)
+    return shown | {
+        "cpu": {"usage": used.cpu},
+        "disk": await _disk(runner, found),
+        "memory": {
+            "usage": used.memory,
+            "usage_peak": used.memory_peak,
+            "swap_usage": used.swap,
+            "swap_usage_peak": used.swap_peak,
+        },
+        "network": {one.name: _interface(one, host_interfaces) for one in used.interfaces},
+        "pid": live.running.init.pid,
+        "processes": used.processes,
+    }
+
+
+async def _disk(runner: Runner, found: Expanded) -> dict[str, Any]:
+    """Return the `disk` section of a container's state: root disk usage, if the storage driver can report it."""
+    used = await runner.disk_usage(found)
+    return {} if used is None else {root_disk(found.devices)[0]: {"usage": used}}
+
+
+def _interface(one: Interface, host_interfaces: dict[int, str]) -> dict[str, Any]:
+    return {
+        "addresses": [
+            {"family": a.family, "address": a.address, "netmask": a.netmask, "scope": a.scope} for a in one.addresses
+        ],
+        "counters": {
+            "bytes_received": one.bytes_received,
+            "bytes_sent": one.bytes_sent,
+            "packets_received": one.packets_received,
+            "packets_sent": one.packets_sent,
+        },
+        "hwaddr": one.hwaddr,
+        "host_name": host_interfaces.get(one.peer, "") if one.peer else "",
+        "mtu": one.mtu,
+        "state": one.state,
+        "type": one.type,
+    }
+
+
+async def local_states(node: Node, runner: Runner, view: View) -> States:
+    """Return the states of this member's containers, omitting any that exit or time out while being read.
+
+    Each container has its own timeout. There is no overall timeout, because the duration grows with the number of
+    containers.
+    """
+    found: States = {}
+    host_interfaces = await trio.to_thread.run_sync(interface_names)
+    pending = (id for id, container in view.all(CONTAINERS) if container.member == node.member)
+    timeout = scaled_timeout(_READ_TIMEOUT)
+
+    async def add(id: str, done: trio.Event) -> None:
+        try:
+            with trio.fail_after(timeout):
+                found[id] = await read(runner, expand(view, id), host_interfaces)
+        except trio.TooSlowError:
+            logger.warning(
+                "omitting container state from listing", container=id, error=f"no response in {timeout:.0f} s"
+            )
+        except (OSError, DriverError, NodeError) as error:
+            logger.info("omitting container state from listing", container=id, error=str(error))
+        done.set()
+
+    async def work() -> None:
+        for id in pending:
+            nursery.start_soon(add, id, done := trio.Event())
+            with trio.move_on_after(_SLOT_TIMEOUT):
+                await done.wait()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(_MAX_CONCURRENT_READS):
+            nursery.start_soon(work)
+    return found
+
+
+async def states_by_member(node: Node, runner: Runner, view: View, members: Collection[int]) -> dict[int, States]:
+    """Query members in parallel for their container states. Members that are or become unreachable are omitted."""
+    found: dict[int, States] = {}
+
+    async def query(number: int) -> None:
+        try:
+            found[number] = (await node.peers.query(number, PATH)).metadata()
+        except NodeError as error:
+            logger.warning("omitting a member's container states from listing", member=number, error=str(error))
+
+    async with trio.open_nursery() as nursery:
+        for number in set(members) & node.members.reachable() - {node.member}:
+            nursery.start_soon(query, number)
+        if node.member in members:
+            found[node.member] = await local_states(node, runner, view)
+    return found

@@ -1,0 +1,95 @@
+"""Find unsupported configuration keys of a container, and decide whether it may start with them.
+
+API requests cannot set such keys. They arrive with imports and migrations, or were stored by an earlier release.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+import structlog
+
+from lxdnode.drivers.config import InvalidKey, Table, is_false
+from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.records import Devices, Expanded
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+
+logger = structlog.get_logger(__name__)
+
+_RESTRICTIONS = ("limits.", "security.", "raw.mount.options")
+"""Prefixes of keys that restrict a container. Matching by prefix makes keys of future LXD versions fail closed."""
+_PERMISSIONS = (
+    *("security.syscalls.intercept.", "security.delegate_bpf", "security.bpffs.", "security.devlxd."),
+    *("security.guestapi", "security.promiscuous", "security.trusted"),
+)
+"""Exceptions to the restriction prefixes: these keys grant something, so ignoring them is safe."""
+_ON_BY_DEFAULT = ("security.guestapi",)
+"""Permissions that become restrictions when they are set to false."""
+
+
+@dataclass(frozen=True, order=True)
+class Setting:
+    """A configuration key and value of a container, or of one of its devices if `device` is not empty."""
+
+    device: str
+    key: str
+    value: str
+
+    def __str__(self) -> str:
+        return f'"{self.key}" of device "{self.device}"' if self.device else f'"{self.key}"'
+
+    @property
+    def is_restriction(self) -> bool:
+        """Whether the container could do more than was intended if this setting is ignored."""
+        if is_false(self.value) and self.key.startswith("security."):
+            return self.key in _ON_BY_DEFAULT
+        return self.key.startswith(_RESTRICTIONS) and not self.key.startswith(_PERMISSIONS)
+
+
+def find(config: Mapping[str, str], devices: Devices) -> list[Setting]:
+    """Return the unsupported settings of an expanded configuration, sorted.
+
+    `volatile.*` keys are left out: they are another server's state, not settings."""
+    found = [Setting("", key, config[key]) for key in _rejected(CONTAINER_KEYS, config)]
+    for name, device in devices.items():
+        kind = DEVICE_TYPES[device["type"]]
+        found += [Setting(name, key, device[key]) for key in {*_rejected(kind.table, device), *kind.unused(device)}]
+    return sorted(one for one in found if not one.key.startswith("volatile."))
+
+
+def _rejected(table: Table, config: Mapping[str, str]) -> Iterator[str]:
+    """Yield unknown keys, and keys whose invalid value was stored while they were unknown."""
+    for key, value in config.items():
+        try:
+            table.check(key, value)
+        except InvalidKey:
+            yield key
+
+
+def check_start(found: Expanded) -> None:
+    """Log a warning for each unsupported setting of a container that is about to start.
+
+    Raises:
+        NodeError: An unsupported setting is a restriction, which would not be enforced.
+    """
+    check_restrictions(found)
+    for setting in find(found.config, found.devices):
+        logger.warning("unsupported configuration key has no effect", container=found.name, key=str(setting))
+
+
+def check_restrictions(found: Expanded) -> None:
+    """Raise NodeError if a container has a restriction that would not be enforced."""
+    if restrictions := [str(one) for one in find(found.config, found.devices) if one.is_restriction]:
+        raise NodeError(
+            f'Cannot start container "{found.name}": lxd-node cannot enforce {", ".join(restrictions)}. '
+            "Unset the key in the container or its profile"
+        )
+
+
+def check_none_added(old: Expanded, config: Mapping[str, str], devices: Devices) -> None:
+    """Raise NodeError if an update would add an unsupported setting, which only an attached profile can do."""
+    if added := sorted(set(find(config, devices)) - set(find(old.config, old.devices))):
+        raise NodeError(
+            f'Cannot update container "{old.name}": a profile sets {", ".join(map(str, added))}, which lxd-node does '
+            "not support. Unset the key in the profile"
+        )

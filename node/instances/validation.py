@@ -1,0 +1,231 @@
+"""Validate container names, configuration and devices, both alone and expanded with profiles.
+
+Unsupported keys that a container brought from a newer server are preserved.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.devices.device import Device
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.nic.device import expand_network
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
+from lxdnode.drivers.network.addresses import is_within
+from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.network.keys import is_set
+from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.instances.records import Config, Container, Devices, Expanded, overlay
+from lxdnode.node.networks import db as network_db
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import View
+
+_NAME = re.compile(r"[A-Za-z](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
+LocalConfig = tuple[Config, Devices]
+"""The local configuration and devices of a container."""
+EMPTY_LOCAL_CONFIG: LocalConfig = ({}, {})
+_NO_POOL = "The container's root device is missing the pool property."
+
+
+def validate_and_expand(
+    view: View, config: Config, devices: Devices, profiles: list[Any], previous: LocalConfig, pools: Path | None
+) -> tuple[Config, Devices]:
+    """Validate a container's local and expanded configuration, and return the expanded config and devices.
+
+    Also checks that the pools named by disk devices exist. Unsupported keys are rejected unless they are in `previous`,
+    the configuration that the container had before or was imported with. Whether it may start with them is checked
+    separately.
+
+    Raises:
+        NodeError: Validation failed. Messages match LXD's.
+    """
+    try:
+        validate_config(_keys_to_validate(CONTAINER_KEYS.known(config), config, previous[0]))
+        validate_devices(without_kept_keys(devices, previous[1]))
+        expanded, expanded_devices = overlay(profiles, config, devices)
+        validate_config(CONTAINER_KEYS.known(expanded))
+        validate_devices(without_kept_keys(expanded_devices, expanded_devices), expanded=True, pools=pools)
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+    for device in expanded_devices.values():
+        if device["type"] == "disk" and device.get("pool"):
+            _check_pool(view, device["pool"])
+            if device.get("source"):
+                volumes_db.check_disk(view, device)
+    return expanded, expanded_devices
+
+
+def _keys_to_validate(known: Mapping[str, str], config: Config, previous: Config) -> Config:
+    return {**known} | {key: value for key, value in config.items() if previous.get(key) != value}
+
+
+def check_name(name: str, message: str = "Container name isn't a valid hostname.") -> None:
+    """Check that a container name is a valid hostname.
+
+    It must be 1 to 63 letters, digits or hyphens, start with a letter and not end with a hyphen.
+
+    Raises:
+        NodeError: The name is invalid. The message is `message`.
+    """
+    if not _NAME.fullmatch(name):
+        raise NodeError(message)
+
+
+def reject_snapshot_name(name: str) -> None:
+    """Raise Invalid if a container name contains a slash, which is reserved for snapshots."""
+    if "/" in name:
+        raise Invalid("Invalid container name: '/' is reserved for snapshots")
+
+
+def find_profiles_for_create(view: View, names: list[str]) -> list[tuple[str, Profile]]:
+    """Return (ID, record) for each profile requested for a new container, in order.
+
+    Raises:
+        Invalid: A profile is listed twice or does not exist.
+    """
+    if len(set(names)) != len(names):
+        raise Invalid("Duplicate profile found in request")
+    found = []
+    for name in names:
+        try:
+            found.append(view.get_by_name(PROFILES, name))
+        except NotFound:
+            raise Invalid(f"Requested profile '{name}' doesn't exist") from None
+    return found
+
+
+def find_profiles_for_update(view: View, profiles: list[str]) -> list[Any]:
+    """Return (ID, record) for each profile requested in a container update, in order.
+
+    Raises:
+        NodeError: A profile is listed twice or does not exist.
+    """
+    for name in profiles:
+        if view.find("profile", name) is None:
+            raise NodeError(f"Profile doesn't exist: {name}")
+    return find_profiles_for_create(view, profiles)
+
+
+def check_any_pool_exists(view: View) -> None:
+    """Raise Invalid if no storage pool exists."""
+    if not view.raw_records(POOLS.name, ""):
+        raise Invalid("No storage pool found. Please create a new storage pool.")
+
+
+def _check_pool(view: View, name: str) -> None:
+    try:
+        view.get_by_name(POOLS, name)
+    except NotFound:
+        raise NodeError(f'The "{name}" storage pool doesn\'t exist.') from None
+
+
+def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> None:
+    """Validate the static IP addresses of new or changed NICs.
+
+    With a bad address, the NIC would get no address or a random one.
+
+    Raises:
+        NodeError: An address is outside its network's subnet or is used by another NIC of the container.
+    """
+    given = [(nic["parent"], nic[key]) for _, nic, key in _static_addresses(devices)]
+    for name, nic, key in _static_addresses(
+        {name: device for name, device in devices.items() if device != old.get(name)}
+    ):
+        message = _address_error(view, member, nic, key) or _unserved(view, member, nic, key)
+        if given.count((nic["parent"], nic[key])) > 1:
+            message = f'IP address "{nic[key]}" already defined on another NIC'
+        if message:
+            raise NodeError(f'Invalid devices: Device validation failed for "{name}": {message}')
+
+
+def check_start(view: View, found: Expanded) -> None:
+    """Raise NodeError, with LXD's message, if a static address does not fit the current subnet of its network."""
+    for name, nic, key in _static_addresses(found.devices):
+        if message := _address_error(view, found.container.member, nic, key):
+            raise NodeError(f'Failed start validation for device "{name}": {message}')
+
+
+def unserved_addresses(view: View, found: Expanded) -> list[str]:
+    """Return a description of each static address of a container that its network does not hand out."""
+    reasons = (
+        (name, _unserved(view, found.container.member, nic, key)) for name, nic, key in _static_addresses(found.devices)
+    )
+    return [f"{name}: {reason}" for name, reason in reasons if reason]
+
+
+def _static_addresses(devices: Devices) -> Iterator[tuple[str, Device, str]]:
+    """Yield (device name, device, config key) for each static IP address of a bridged NIC."""
+    for name, nic in ((name, expand_network(device)) for name, device in devices.items()):
+        if nic["type"] == "nic" and nic.get("nictype") == "bridged":
+            yield from ((name, nic, key) for key in ("ipv4.address", "ipv6.address") if is_set(nic, key))
+
+
+def _address_error(view: View, member: int, nic: Device, key: str) -> str:
+    """Return an error message if a static address is outside its subnet or is the bridge's own, otherwise ""."""
+    id = network_db.find_id(view, nic["parent"])
+    network = view.get(NETWORKS, id) if id else None
+    subnet = network.config_for(member).get(key, "") if network else ""
+    if "/" in subnet and is_within(nic[key], subnet.partition("/")[0]):
+        return f'IP address "{nic[key]}" is assigned to parent managed network device "{nic["parent"]}"'
+    if "/" not in subnet or is_within(nic[key], subnet):
+        return ""
+    return f'Device IP address "{nic[key]}" not within network "{nic["parent"]}" subnet'
+
+
+def _unserved(view: View, member: int, nic: Device, key: str) -> str:
+    """Return LXD's error if neither a DHCP server nor an IP filter would use a static address, or else ""."""
+    if is_true(nic.get(IP_FILTERS[key])):
+        return ""
+    id = network_db.find_id(view, nic["parent"])
+    if (network := view.get(NETWORKS, id) if id else None) is None:
+        return f"Cannot use manually specified {key} when using unmanaged parent bridge"
+    config = network.config_for(member)
+    if key == "ipv4.address":
+        is_served = (is_set(config, key) or is_fan(config)) and not is_false(config.get("ipv4.dhcp"))
+        condition = "DHCP is disabled"
+    else:
+        is_served = is_set(config, key) and not is_false(config.get("ipv6.dhcp"))
+        is_served = is_served and is_true(config.get("ipv6.dhcp.stateful"))
+        condition = 'DHCP or "ipv6.dhcp.stateful" are disabled'
+    if is_served:
+        return ""
+    return f'Cannot specify "{key}" when {condition} (unless using {IP_FILTERS[key]}) on network "{nic["parent"]}"'
+
+
+def root_disk_pool(devices: Devices) -> str:
+    """Return the name of the root disk's storage pool."""
+    pool = root_disk(devices)[1].get("pool", "")
+    if not pool:
+        raise NodeError(_NO_POOL)
+    return pool
+
+
+def check_inherited_root_disk(
+    old: Mapping[str, Mapping[str, str]], new: Mapping[str, Mapping[str, str]], profiles: list[Any]
+) -> None:
+    """Check that a container whose local root disk is removed inherits exactly one from its profiles."""
+    if not any(map(is_root, old.values())) or any(map(is_root, new.values())):
+        return
+    inherited = sum(map(is_root, overlay(profiles, {}, new)[1].values()))
+    if inherited != 1:
+        found = "none was found" if inherited == 0 else "conflicting devices were found"
+        raise NodeError(f"Update will cause the container to rely on a profile's root disk device but {found}.")
+
+
+def check_root_disk(old: Container, devices: Devices, local: Mapping[str, Mapping[str, str]]) -> None:
+    """Check that an update does not change the storage pool of the root disk."""
+    name, root = root_disk(devices)
+    if root.get("pool") == old.pool:
+        return
+    if not root.get("pool"):
+        raise NodeError(_NO_POOL)
+    if name in local:
+        raise NodeError("The new local root disk device would change the storage pool of the container.")
+    raise NodeError("Using the profile's root disk device would change the storage pool of the container.")

@@ -1,0 +1,281 @@
+"""Generate and claim the server-managed `volatile.*` keys: NIC names, MAC addresses and ID maps."""
+
+import secrets
+from collections.abc import Callable, Mapping
+
+from lxdnode.drivers.config import interface_name, is_true, mac_address
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.store.tables import CLAIMS, Tx
+
+PREFIX = "volatile."
+MACS = "mac"
+"""Claim group that holds all generated MAC addresses."""
+_PROTECTED_PREFIXES = ("volatile.last_state.", "volatile.idmap.")
+_DEVICE_KEYS = ("hwaddr", "name", "host_name")
+_NO_RANGE = "LXD doesn't have a uid/gid allocation. In this mode, only privileged containers are supported."
+_NO_FREE_IDS = "Not enough uid/gid available for the container."
+
+
+def split(config: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Split a container configuration into its regular keys and its `volatile.*` keys."""
+    own = {key: value for key, value in config.items() if not key.startswith(PREFIX)}
+    return own, {key: value for key, value in config.items() if key.startswith(PREFIX)}
+
+
+def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
+    """Drop `volatile.last_state.idmap` from a creation request. The on-disk ID map is determined by the source."""
+    return {key: value for key, value in config.items() if key != "volatile.last_state.idmap"}
+
+
+def merge_update(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Return the volatile keys after a client update, keeping `volatile.last_state.*` and `volatile.idmap.*`.
+
+    LXD lets a client drop these keys, and then shifts the file system twice.
+    """
+    return {k: v for k, v in given.items() if not k.startswith(_PROTECTED_PREFIXES)} | {
+        k: v for k, v in old.items() if k.startswith(_PROTECTED_PREFIXES)
+    }
+
+
+def device_keys(volatile: Mapping[str, str], device: str) -> dict[str, str]:
+    """Return a device's volatile `hwaddr`, `name` and `host_name`. Other keys, as from a backup, are ignored."""
+    return {kind: volatile[key] for kind in _DEVICE_KEYS if (key := f"{PREFIX}{device}.{kind}") in volatile}
+
+
+def fill(tx: Tx, id: str, volatile: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+    """Return the volatile keys with missing NIC names and MAC addresses generated, and stale ones removed.
+
+    The MAC address claims are updated to match.
+    """
+    kept = {key: value for key, value in volatile.items() if not _is_stale(key, value, devices)}
+    for name, device in sorted(devices.items()):
+        if device.get("type") not in ("nic", "infiniband"):
+            continue
+        key = f"{PREFIX}{name}."
+        if not device.get("name"):
+            kept.setdefault(f"{key}name", _free_name(device, devices, kept))
+        if device["type"] == "nic" and device.get("nictype") != "physical" and not device.get("hwaddr"):
+            kept.setdefault(f"{key}hwaddr", _generate_mac(tx))
+    _claim(tx, id, _addresses(volatile), _addresses(kept))
+    return kept
+
+
+def has_missing_keys(volatile: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> bool:
+    """Return whether any NIC still needs a generated name or MAC address."""
+    return any(
+        not device.get(key) and f"{PREFIX}{name}.{key}" not in volatile
+        for name, device in devices.items()
+        if device.get("type") in ("nic", "infiniband")
+        for key in ("name", *(["hwaddr"] if device["type"] == "nic" and device.get("nictype") != "physical" else []))
+    )
+
+
+def release(tx: Tx, id: str, volatile: Mapping[str, str], member: int) -> None:
+    """Release a container's claims on MAC addresses and UID/GID ranges."""
+    _claim(tx, id, _addresses(volatile), set())
+    _release_slots(tx, id, member)
+
+
+def restore_claims(
+    tx: Tx,
+    id: str,
+    member: int,
+    host: Range | None,
+    config: Mapping[str, str],
+    old: Mapping[str, str],
+    new: Mapping[str, str],
+) -> None:
+    """Restore a container's MAC address and UID/GID claims when an update is rolled back.
+
+    Args:
+        config: Expanded configuration before the update.
+        old: Volatile keys to restore.
+        new: Volatile keys that are currently claimed.
+    """
+    _claim(tx, id, _addresses(new), _addresses(old))
+    _release_slots(tx, id, member)
+    if host is not None and _is_isolated(config):
+        size = int(config.get("security.idmap.size") or MIN_RANGE_SIZE)
+        _claim_explicit_range(tx, id, member, host, Range(int(old.get("volatile.idmap.base", "0")), size))
+
+
+def _is_isolated(config: Mapping[str, str]) -> bool:
+    return is_true(config.get("security.idmap.isolated")) and not is_true(config.get("security.privileged"))
+
+
+def change_member(
+    tx: Tx, id: str, old: int, new: int, host: Range | None, config: Mapping[str, str], volatile: dict[str, str]
+) -> None:
+    """Release a container's UID/GID range on member `old`, and store its ID map for member `new` in `volatile`."""
+    _release_slots(tx, id, old)
+    set_idmap(tx, id, new, host, config, volatile)
+
+
+def _is_stale(key: str, value: str, devices: Mapping[str, Mapping[str, str]]) -> bool:
+    """Return whether a volatile device key is obsolete or invalid.
+
+    A key is obsolete if its NIC was removed or now sets the value explicitly. Invalid MAC addresses and names can come
+    from a backup, and must not reach dnsmasq or the kernel.
+    """
+    device, _, kind = key.removeprefix(PREFIX).rpartition(".")
+    if kind not in _DEVICE_KEYS or not device:
+        return False
+    entry = devices.get(device, {})
+    if kind == "hwaddr" and entry.get("type") == "nic" and not _is_valid(mac_address, value):
+        return True
+    if kind == "name" and not _is_valid(interface_name, value):
+        return True
+    return entry.get("type") not in ("nic", "infiniband") or bool(entry.get(kind))
+
+
+def _is_valid(check: Callable[[str], None], value: str) -> bool:
+    try:
+        check(value)
+    except ValueError:
+        return False
+    return True
+
+
+def _free_name(device: Mapping[str, str], devices: Mapping[str, Mapping[str, str]], volatile: Mapping[str, str]) -> str:
+    taken = {entry.get("name") for entry in devices.values()}
+    taken |= {value for key, value in volatile.items() if key.endswith(".name")}
+    prefix = "eth" if device["type"] == "nic" else "ib"
+    return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
+
+
+def _generate_mac(tx: Tx) -> str:
+    while True:
+        address = "00:16:3e:" + secrets.token_bytes(3).hex(":")
+        if tx.get(CLAIMS, address, MACS) is None:
+            return address
+
+
+def _addresses(volatile: Mapping[str, str]) -> set[str]:
+    """Return the valid MAC addresses among volatile keys.
+
+    Invalid values are never claimed, because one from a backup may be too long to release again.
+    """
+    return {value for key, value in volatile.items() if key.endswith(".hwaddr") and _is_valid(mac_address, value)}
+
+
+def _claim(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
+    """Claim a container's new MAC addresses and release the old ones.
+
+    An address that is already claimed is allowed but stays with its owner. As in LXD, a client may keep the address in
+    a copy.
+    """
+    for address in sorted(new):
+        if tx.get(CLAIMS, address, MACS) is None:
+            tx.claim(MACS, address, CONTAINERS.reference(id))
+    for address in sorted(old - new):
+        held = tx.get(CLAIMS, address, MACS)
+        if held is not None and held.owner == CONTAINERS.reference(id):
+            tx.release(MACS, address)
+
+
+def set_idmap(
+    tx: Tx, id: str, member: int, host: Range | None, config: Mapping[str, str], volatile: dict[str, str]
+) -> None:
+    """Compute the ID map for a container's next start and store it in `volatile`.
+
+    An isolated container claims its own slots of 65,536 IDs on its member.
+
+    Raises:
+        NodeError: The host has no free ID range, or `raw.idmap` is invalid.
+    """
+    base, entries = _choose_idmap(tx, id, member, host, config)
+    volatile["volatile.idmap.base"] = str(base)
+    volatile["volatile.idmap.next"] = idmap.encode(entries)
+    volatile.setdefault("volatile.last_state.idmap", "[]")
+
+
+def is_idmap_current(host: Range | None, config: Mapping[str, str], volatile: Mapping[str, str]) -> bool:
+    """Return whether `volatile.idmap.next` still matches the configuration, which a profile may have changed."""
+    found = idmap.decode(volatile.get("volatile.idmap.next", ""))
+    if is_true(config.get("security.privileged")) or host is None:
+        return not found
+    base = 0
+    if is_true(config.get("security.idmap.isolated")):
+        base = int(config.get("security.idmap.base") or volatile.get("volatile.idmap.base") or 0)
+        host = Range(base, int(config.get("security.idmap.size") or MIN_RANGE_SIZE))
+    return found == _with_raw(host.full_map(), config)
+
+
+IDMAP_KEYS = (
+    "security.privileged",
+    "security.idmap.isolated",
+    "security.idmap.base",
+    "security.idmap.size",
+    "raw.idmap",
+)
+"""Configuration keys that affect a container's ID map."""
+
+
+def _choose_idmap(tx: Tx, id: str, member: int, host: Range | None, config: Mapping[str, str]) -> tuple[int, IdMap]:
+    if is_true(config.get("security.privileged")):
+        _release_slots(tx, id, member)
+        return 0, ()
+    if host is None:
+        raise NodeError(_NO_RANGE)
+    if not _is_isolated(config):
+        _release_slots(tx, id, member)
+        return 0, _with_raw(host.full_map(), config)
+    size = int(config.get("security.idmap.size") or MIN_RANGE_SIZE)
+    if wanted := config.get("security.idmap.base"):
+        base = int(wanted)
+        _claim_explicit_range(tx, id, member, host, Range(base, size))
+    else:
+        base = _claim_slots(tx, id, member, host, size)
+    return base, _with_raw(host.isolated_map(base, size), config)
+
+
+def _with_raw(entries: IdMap, config: Mapping[str, str]) -> IdMap:
+    """Return an ID map with the `raw.idmap` entries inserted. Raise NodeError if they are invalid."""
+    try:
+        return idmap.insert(entries, idmap.parse_raw(config.get("raw.idmap", "")))
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+
+
+def _slots(member: int) -> str:
+    return f"idmap:{member}"
+
+
+def _claim_explicit_range(tx: Tx, id: str, member: int, host: Range, chosen: Range) -> None:
+    """Claim the slots covered by an explicitly chosen ID range, so that they are not allocated to other containers.
+
+    Slots that are already claimed stay with their owner. LXD does not check explicit ranges for overlap either.
+    """
+    _release_slots(tx, id, member)
+    taken = {int(name) for name in tx.raw_records(CLAIMS.name, _slots(member))}
+    first = (chosen.base - host.base) // MIN_RANGE_SIZE
+    last = (chosen.base + chosen.size - 1 - host.base) // MIN_RANGE_SIZE
+    for slot in range(max(first, 1), min(last + 1, host.size // MIN_RANGE_SIZE)):
+        if slot not in taken:
+            tx.claim(_slots(member), str(slot), CONTAINERS.reference(id))
+
+
+def _claim_slots(tx: Tx, id: str, member: int, host: Range, size: int) -> int:
+    """Claim enough consecutive free slots for `size` IDs, and return the first host ID.
+
+    Slot 0 is never allocated, because non-isolated containers' maps begin there.
+    """
+    _release_slots(tx, id, member)
+    taken = {int(name) for name in tx.raw_records(CLAIMS.name, _slots(member))}
+    count = -(-size // MIN_RANGE_SIZE)
+    for first in range(1, host.size // MIN_RANGE_SIZE - count + 1):
+        wanted = range(first, first + count)
+        if taken.isdisjoint(wanted):
+            for slot in wanted:
+                tx.claim(_slots(member), str(slot), CONTAINERS.reference(id))
+            return host.base + first * MIN_RANGE_SIZE
+    raise NodeError(_NO_FREE_IDS)
+
+
+def _release_slots(tx: Tx, id: str, member: int) -> None:
+    owned = [name for name, mark in tx.peek.all(CLAIMS, _slots(member)) if mark.owner == CONTAINERS.reference(id)]
+    for slot in owned:
+        tx.release(_slots(member), slot)

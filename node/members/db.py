@@ -1,0 +1,361 @@
+"""Database queries and transactions for the cluster and its members."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, SERVING, STANDALONE, Cluster, Member, Phase
+from lxdnode.node.settings import candid
+from lxdnode.node.store.schema_version import required_release
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.tls.fingerprint import fingerprint_of_pem
+from lxdnode.node.tls.keypair import KeyPair, have_same_key
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+
+
+def is_clustered(view: View) -> bool:
+    """Return whether clustering is enabled."""
+    cluster = view.get(CLUSTERS, CLUSTER)
+    return cluster is not None and cluster.enabled
+
+
+def cluster_keypair(view: View) -> KeyPair | None:
+    """Return the cluster's key pair from the database, or None if it was never replaced and is only on disk."""
+    cluster = view.get(CLUSTERS, CLUSTER)
+    return KeyPair(cluster.certificate, cluster.private_key) if cluster and cluster.private_key else None
+
+
+def set_cluster_keypair(tx: Tx, pair: KeyPair) -> None:
+    """Replace the key pair that all cluster members present to API clients."""
+    cluster = tx.get(CLUSTERS, CLUSTER)
+    if cluster is None or not cluster.enabled:
+        raise Invalid('This server is not in a cluster: use "lxd-node certificate" to replace its own certificate')
+    tx.put(CLUSTERS, CLUSTER, msgspec.structs.replace(cluster, certificate=pair.certificate, private_key=pair.key))
+
+
+def check_upgraded(needed: Iterable[Member]) -> None:
+    """Check that the given members can cope with a replaced cluster certificate.
+
+    Raises:
+        Invalid: A member runs the first release, which accepts only one cluster certificate and would be cut off.
+    """
+    if older := ", ".join(member.name for member in needed if not member.presents_own_key):
+        raise Invalid(
+            f"Nothing was changed: {older} must be upgraded first, because this operation replaces the cluster "
+            "certificate"
+        )
+
+
+def check_not_member_key(view: View, pair: KeyPair) -> None:
+    """Check that a new cluster key is not also a member's own key.
+
+    Every member gets the cluster key, and could then impersonate that member even after being removed.
+
+    Raises:
+        Invalid: The key belongs to a member.
+    """
+    for _id, one in view.all(MEMBERS) if is_clustered(view) else ():
+        is_its = pair.fingerprint == one.next_fingerprint or have_same_key(pair.certificate, one.certificate)
+        if is_its and one.phase != "removed":
+            raise Invalid(f"This key belongs to member {one.name}: the cluster needs a different key")
+
+
+def check_own_key(view: View, number: int, certificate: str) -> None:
+    """Check that a certificate's key is unique to the member with ID `number`.
+
+    Raises:
+        Invalid: The key is the cluster's or another member's.
+    """
+    cluster = view.get(CLUSTERS, CLUSTER)
+    if cluster is not None and have_same_key(certificate, cluster.certificate):
+        raise Invalid("This key is the cluster's, which all members share: each member needs its own key")
+    for _id, other in view.all(MEMBERS):
+        if other.number != number and other.phase != "removed" and have_same_key(certificate, other.certificate):
+            raise Invalid(f"This key is another member's ({other.name}): each member needs its own key")
+
+
+def members(view: View) -> list[Member]:
+    """Return the members that have finished joining and are not removed, sorted by ID."""
+    return sorted((m for _id, m in view.all(MEMBERS) if m.phase in SERVING), key=lambda member: member.number)
+
+
+def find_member(view: View, number: int) -> Member | None:
+    """Return the member with the given ID in any phase, or None."""
+    return view.get(MEMBERS, str(number))
+
+
+def get_by_name(view: View, name: str) -> Member:
+    """Look up an active cluster member by name.
+
+    Raises:
+        NotFound: There is no such member.
+    """
+    found = next((m for m in members(view) if m.name == name), None)
+    if found is None:
+        raise NotFound(f"Node '{name}' not found")
+    return found
+
+
+def resolve_target(view: View, name: str) -> int:
+    """Return the ID of the member named by a `?target=NAME` parameter.
+
+    Raises:
+        NodeError: There is no such member.
+    """
+    try:
+        return get_by_name(view, name).number
+    except NotFound:
+        raise NodeError(f"No cluster member called '{name}'") from None
+
+
+def name_of(view: View, number: int) -> str:
+    """Return a member's name as shown in the `location` of containers and volumes, or "none" if it is unknown."""
+    found = find_member(view, number)
+    return found.name if found else STANDALONE
+
+
+def first_member(tx: Tx, fresh: Member) -> None:
+    """Initialize a new database with its only member, which is also the only voter."""
+    tx.put(CLUSTERS, CLUSTER, Cluster())
+    tx.put(MEMBERS, str(fresh.number), msgspec.structs.replace(fresh, level=SCHEMA_VERSION))
+    tx.register_name(KIND, fresh.name, str(fresh.number))
+
+
+def pins(view: View, found: Member) -> set[str]:
+    """Return the certificate fingerprints to accept when connecting to a member.
+
+    For a member that runs the first release, this includes the cluster certificate, to allow rolling upgrades.
+    """
+    known = {found.fingerprint, found.next_fingerprint} - {""}
+    if not found.presents_own_key and (shown := view.get(CLUSTERS, CLUSTER)) and shown.certificate:
+        known.add(fingerprint_of_pem(shown.certificate))
+    return known
+
+
+def record_start(tx: Tx, number: int, own: KeyPair, version: str) -> Member:
+    """Record a member's daemon start: increment its incarnation and update its version and certificate.
+
+    A member that crashed just before the last step of its join, or that has resynchronized a lost database, becomes a
+    full member.
+    """
+    old = _get_member(tx, number)
+    new = msgspec.structs.replace(
+        old,
+        incarnation=old.incarnation + 1,
+        level=SCHEMA_VERSION,
+        level_of=old.incarnation + 1,
+        proves_of=old.incarnation + 1,
+        phase="member" if old.phase in ("joining", "learner") else old.phase,
+        fingerprint=own.fingerprint,
+        certificate=own.certificate,
+        next_fingerprint="",
+        version=version,
+    )
+    tx.put(MEMBERS, str(number), new)
+    return new
+
+
+def announce_key(tx: Tx, number: int, fingerprint: str) -> None:
+    """Record that a member is about to switch keys. Both keys are accepted until `activate_key` is called."""
+    if any(fingerprint == other.fingerprint for other in members(tx) if other.number != number):
+        raise Invalid("This certificate belongs to another member")
+    tx.put(MEMBERS, str(number), msgspec.structs.replace(_get_member(tx, number), next_fingerprint=fingerprint))
+
+
+def activate_key(tx: Tx, number: int, own: KeyPair) -> None:
+    """Record a member's new key as its only valid key."""
+    taken = msgspec.structs.replace(
+        _get_member(tx, number), fingerprint=own.fingerprint, certificate=own.certificate, next_fingerprint=""
+    )
+    tx.put(MEMBERS, str(number), taken)
+
+
+def set_address(tx: Tx, number: int, address: str) -> None:
+    """Change a member's address.
+
+    Raises:
+        Invalid: Another member has that address.
+    """
+    for other in members(tx):
+        if other.number != number and other.address == address:
+            raise Invalid(f"cluster already has node with address {address}")
+    tx.put(MEMBERS, str(number), msgspec.structs.replace(_get_member(tx, number), address=address))
+
+
+def bootstrap(tx: Tx, number: int, name: str, address: str, certificate: str) -> None:
+    """Make a standalone server the first member of a new cluster.
+
+    Raises:
+        NodeError: The server is already clustered or has no address.
+    """
+    if is_clustered(tx):
+        raise NodeError("the node is already part of a cluster")
+    if not address:
+        raise NodeError("no core.https_address config is set on this node")
+    check_name(name)
+    old = _get_member(tx, number)
+    tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True, certificate=certificate))
+    tx.put(MEMBERS, str(number), msgspec.structs.replace(old, name=name, address=address))
+    tx.release_name(KIND, old.name)
+    tx.register_name(KIND, name, str(number))
+
+
+def make_standalone(tx: Tx, number: int) -> None:
+    """Convert the last member of a cluster into a standalone server, regardless of its current phase."""
+    old = find_member(tx, number)
+    assert old is not None, "the database contains this member's record"
+    tx.put(CLUSTERS, CLUSTER, Cluster())
+    alone = msgspec.structs.replace(old, name=STANDALONE, address="", phase="member", voter=True)
+    tx.put(MEMBERS, str(number), alone)
+    if tx.find(KIND, old.name) == str(number):
+        tx.release_name(KIND, old.name)
+    tx.register_name(KIND, STANDALONE, str(number))
+
+
+def check_name(name: str) -> None:
+    """Check that a member name is not empty and contains no slashes, spaces or control characters."""
+    if not name or "/" in name or any(character <= " " for character in name):
+        raise Invalid(
+            f"Invalid member name '{name}': it must not be empty or contain slashes, spaces or control characters"
+        )
+
+
+def accept(tx: Tx, joiner: Member) -> Member:
+    """Add a joining server to the cluster, in phase `joining` and with the next member ID.
+
+    Raises:
+        Invalid: Clustering is not enabled, the server is too old, or its name, address or key is invalid or in use.
+    """
+    if not is_clustered(tx):
+        raise Invalid("clustering not enabled")
+    check_name(joiner.name)
+    if not joiner.address:
+        raise Invalid("node address must not be empty")
+    if joiner.level < tx.state.level:
+        raise Invalid(
+            f"schema version mismatch: cluster has {tx.state.level}, the joining server {joiner.level}: "
+            f"install {required_release(tx, tx.state.level)} there first"
+        )
+    number = 1
+    for _id, other in tx.all(MEMBERS):
+        number = max(number, other.number + 1)
+        if other.phase != "removed":
+            _check_distinct(other, joiner)
+    check_own_key(tx, number, joiner.certificate)
+    accepted = msgspec.structs.replace(joiner, number=number, phase="joining", voter=False)
+    tx.put(MEMBERS, str(number), accepted)
+    tx.register_name(KIND, joiner.name, str(number))
+    return accepted
+
+
+def _check_distinct(other: Member, joiner: Member) -> None:
+    if other.name == joiner.name:
+        raise Invalid(f"cluster already has node with name {joiner.name}")
+    if other.address == joiner.address:
+        raise Invalid(f"cluster already has node with address {joiner.address}")
+    if other.fingerprint == joiner.fingerprint:
+        raise Invalid(f"cluster already has this server as member {other.name}: remove it there first")
+
+
+def unfinished_joins(view: View, fingerprint: str) -> list[int]:
+    """Return the member IDs of earlier, incomplete joins by the server with this key fingerprint."""
+    found = (other for _id, other in view.all(MEMBERS) if other.fingerprint == fingerprint)
+    return [other.number for other in found if other.phase == "joining"]
+
+
+def joining(view: View, name: str) -> Member | None:
+    """Return the member with this name that is still joining, or None."""
+    return next((one for _id, one in view.all(MEMBERS) if one.phase == "joining" and one.name == name), None)
+
+
+class IncarnationMismatch(Exception):
+    """The member's current incarnation, given as the argument, is not the expected one.
+
+    This is deliberately not a `NodeError`, which would need a read barrier to confirm it. If that timed out, the member
+    would fail to contradict a removed server.
+    """
+
+
+def demote_after_data_loss(tx: Tx, number: int, incarnation_id: str | None) -> None:
+    """Demote a member that has lost its database, and with it its Raft vote, until it has resynchronized.
+
+    Raises:
+        IncarnationMismatch: `incarnation_id` is given and is not the member's current incarnation.
+    """
+    known = _get_member(tx, number)
+    if incarnation_id not in (None, known.incarnation_id):
+        raise IncarnationMismatch(known.incarnation_id)
+    phase: Phase = "learner" if known.phase == "member" else known.phase
+    tx.put(MEMBERS, str(number), msgspec.structs.replace(known, phase=phase, voter=False))
+
+
+def set_phase(tx: Tx, number: int, phase: Phase) -> Member:
+    """Set a member's phase: joining, learner, member, leaving or removed."""
+    changed = msgspec.structs.replace(_get_member(tx, number), phase=phase)
+    tx.put(MEMBERS, str(number), changed)
+    return changed
+
+
+def begin_removal(tx: Tx, number: int, remover: int) -> None:
+    """Mark a member as leaving, which leads to its demotion, and record which member is removing it."""
+    tx.put(MEMBERS, str(number), msgspec.structs.replace(_get_member(tx, number), phase="leaving", remover=remover))
+
+
+def cancel_removal(tx: Tx, number: int, remover: int) -> None:
+    """Cancel a member's removal that was started by the member `remover`. A completed removal is not undone.
+
+    The record is rewritten even if unchanged, so that a delayed transaction that starts the removal conflicts.
+    """
+    found = find_member(tx, number)
+    if found is not None and found.phase != "removed":
+        if found.phase == "leaving" and found.remover in (0, remover):
+            found = msgspec.structs.replace(found, phase="member", remover=0)
+        tx.put(MEMBERS, str(number), found)
+
+
+def rename(tx: Tx, name: str, new: str) -> None:
+    """Rename a cluster member. The location of its containers changes immediately."""
+    try:
+        old = get_by_name(tx, name)
+    except NotFound:
+        # LXD returns this message and status code.
+        raise NodeError("expected to update one row, not 0") from None
+    check_name(new)
+    if tx.find(KIND, new) is not None:
+        raise AlreadyExists()
+    tx.release_name(KIND, old.name)
+    tx.register_name(KIND, new, str(old.number))
+    tx.put(MEMBERS, str(old.number), msgspec.structs.replace(old, name=new))
+
+
+def check_removable(view: View) -> None:
+    """Check that a member can be removed without force.
+
+    Raises:
+        NodeError: The cluster has only one member.
+    """
+    if len(members(view)) == 1:
+        raise NodeError("node is the only node in the cluster")
+
+
+def remove(tx: Tx, leaving: Member) -> None:
+    """Mark a member as removed, release its name and stop trusting its key. Its ID is never reused.
+
+    All Candid logins are revoked, because the member knows their signing key. Removals that it started are cancelled,
+    because no other member would finish them.
+    """
+    current = _get_member(tx, leaving.number)
+    for other in members(tx):
+        if other.phase == "leaving" and other.remover == current.number:
+            cancel_removal(tx, other.number, current.number)
+    candid.revoke_all(tx)
+    tx.release_name(KIND, current.name)
+    tx.put(MEMBERS, str(current.number), msgspec.structs.replace(current, phase="removed", voter=False))
+
+
+def _get_member(tx: Tx, number: int) -> Member:
+    found = find_member(tx, number)
+    if found is None or found.phase == "removed":
+        raise NotFound(f"member {number} is not in the cluster")
+    return found

@@ -1,0 +1,43 @@
+"""Payload of a server's request to join a cluster."""
+
+import msgspec
+
+
+class JoinResource(msgspec.Struct):
+    """A storage pool or network of the joining server. `driver` is "" for a network."""
+
+    name: str
+    config: dict[str, str] = {}
+    driver: str = ""
+
+
+class JoinPayload(msgspec.Struct):
+    """A server's request to join the cluster.
+
+    Attributes:
+        member_config: (entity, name, key, value) tuples. If empty, as with a preseed, `pools` and `networks` must match
+            the cluster's.
+        addresses: The server's address settings.
+        proves: Whether its version presents its own key to members that connect to it.
+        has_authority: Whether it is in PKI mode. Older versions do not send this.
+    """
+
+    name: str
+    address: str
+    password: str = ""
+    level: int = 1
+    version: str = ""
+    member_config: list[tuple[str, str, str, str]] = []
+    pools: list[JoinResource] = []
+    networks: list[JoinResource] = []
+    addresses: dict[str, str] = {}
+    proves: bool = False
+    has_authority: bool = True
+
+
+def member_values(joiner: JoinPayload, entity: str, name: str) -> dict[str, str]:
+    """Return a joining server's member-specific configuration for a pool or network.
+
+    Entries with an empty name apply to all entities of that type.
+    """
+    return {key: value for kind, of, key, value in joiner.member_config if kind == entity and of in ("", name)}

@@ -1,0 +1,148 @@
+"""Validation and transaction functions for network records."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from lxdnode.drivers.config import InvalidKey, without_empty
+from lxdnode.drivers.network import keys
+from lxdnode.drivers.network.addresses import is_within
+from lxdnode.node.cluster_resources import db as definition_db
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.members.db import is_clustered, members
+from lxdnode.node.networks import used_by
+from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, Network
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.store.tables import Tx, View
+
+IN_USE = "The network is currently in use"
+
+
+def find_id(view: View, name: str) -> str | None:
+    """Return the ID of the named network, or None if it is not a managed network."""
+    return view.find(KIND, name) if name else None
+
+
+def check_new(name: str, kind: str, config: Mapping[str, str]) -> None:
+    """Raise Invalid unless a name, type and configuration are acceptable for a new network."""
+    try:
+        keys.check_name(name)
+        if kind not in ("", "bridge"):
+            raise InvalidKey("Only 'bridge' type networks can be created")
+        keys.check(name, config)
+    except ValueError as error:
+        raise Invalid(str(error)) from None
+
+
+def define(tx: Tx, network: Network, member: int, config: Mapping[str, str]) -> None:
+    """Define a pending network on one member with its member-specific configuration, as `--target` does."""
+    definition_db.define(NOUN, tx, network, member, config)
+
+
+def begin(tx: Tx, network: Network, me: int) -> str:
+    """Begin creating a network on all members, and return its ID.
+
+    If the request has no description, that of the pending network is kept.
+    """
+    _check_no_member_in_subnet(tx, network.name, network.config)
+    id = tx.find(KIND, network.name)
+    known = tx.get(NETWORKS, id) if id else None
+    if known is not None and not network.description:
+        network = msgspec.structs.replace(network, description=known.description)
+    try:
+        return definition_db.begin(NOUN, tx, network, me)
+    except AlreadyExists as error:
+        raise Invalid(str(error)) from None
+
+
+def _check_no_member_in_subnet(view: View, name: str, config: Mapping[str, str]) -> None:
+    """Raise Invalid if a network's subnet contains the address of a cluster member.
+
+    Every member would route that address to its own bridge, which would partition the cluster.
+    """
+    for key in ("ipv4.address", "ipv6.address") if is_clustered(view) else ():
+        for member in members(view):
+            host = member.address.rpartition(":")[0].strip("[]")
+            if "/" in config.get(key, "") and is_within(host, config[key]):
+                raise Invalid(f"{key} of network {name} must not be in the subnet of member {member.name} ({host})")
+
+
+def visible_config(view: View, network: Network, me: int, target: int | None) -> dict[str, str]:
+    """Return a network's configuration as shown to clients.
+
+    Member-specific keys are included only if `target` is given or the server is not clustered.
+    """
+    if target is not None:
+        return network.config_for(target)
+    return dict(network.config) if is_clustered(view) else network.config_for(me)
+
+
+def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: int, *, is_target: bool = False) -> bool:
+    """Replace a network's description and configuration, and return whether members must apply the change.
+
+    Args:
+        is_target: Change only the member-specific keys of member `me`.
+    """
+    network = tx.get(NETWORKS, id)
+    if network is None or network.phase == "deleting":
+        raise NotFound
+    member_config = NOUN.keys.member_keys(config)
+    if is_clustered(tx) and not is_target:
+        for key in member_config:
+            raise Invalid(f"node-specific config key {key} can't be changed")
+        member_config = network.member_state(me).config
+    member_config, new = without_empty(member_config), without_empty(config)
+    try:
+        keys.check(network.name, new)
+    except InvalidKey as error:
+        raise Invalid(str(error)) from None
+    old = network.config_for(me)
+    new |= member_config
+    changed = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
+    _check_no_member_in_subnet(tx, network.name, {key: new[key] for key in changed if key in new})
+    needs_apply = any(not key.startswith("user.") for key in changed)
+    shared = {key: value for key, value in new.items() if key not in member_config}
+    if is_target and shared != network.config:
+        raise Invalid("Only node-specific config keys can be changed with a target")
+    definition_db.update(NOUN, tx, id, description, shared, needs_apply)
+    definition_db.set_member_config(NOUN, tx, id, me, member_config)
+    return needs_apply
+
+
+def is_used(tx: Tx, name: str) -> bool:
+    """Return whether any container uses a network.
+
+    A concurrent write to any container or profile makes the transaction conflict.
+    """
+    tx.raw_records(CONTAINERS.name, "")
+    tx.raw_records(PROFILES.name, "")
+    # Keep the thousands of records that the scan reads out of the transaction's read set.
+    return bool(used_by.containers(tx.peek, name))
+
+
+def rename(tx: Tx, name: str, new: str) -> str:
+    """Rename a network record and return its ID. Profiles and containers that refer to it are not updated."""
+    if is_clustered(tx):
+        raise Invalid("Renaming a network not supported in LXD clusters")
+    id, network = tx.get_by_name(NETWORKS, name)
+    check_new(new, "bridge", network.config)
+    if is_used(tx, name):
+        raise NodeError(IN_USE)
+    tx.register_name(KIND, new, id, f"Network '{new}' already exists")
+    tx.release_name(KIND, name)
+    tx.put(NETWORKS, id, msgspec.structs.replace(network, name=new, version=network.version + 1))
+    return id
+
+
+def remove(tx: Tx, name: str) -> str:
+    """Mark an unused network for deletion on all members, and return its ID.
+
+    Raises:
+        Invalid: A container uses the network.
+    """
+    id, _network = tx.get_by_name(NETWORKS, name)
+    if is_used(tx, name):
+        raise Invalid(IN_USE)
+    definition_db.mark_deleting(NOUN, tx, id)
+    return id

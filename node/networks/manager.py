@@ -1,0 +1,245 @@
+"""Keep this member's bridges in line with the network records, and its static DHCP leases with the containers.
+
+Also chooses free subnets for new networks, and renames networks.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.network import addresses, interfaces, leases, underlay
+from lxdnode.drivers.network.allocation import DhcpServer
+from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.network.network import Network as Bridge
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded
+from lxdnode.node.networks import db, used_by
+from lxdnode.node.networks.records import NETWORKS, NOUN, Network
+from lxdnode.node.networks.repairs import NetworkRepairer
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.state import Node
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+
+_MIN_LEASE_WRITE_INTERVAL = 0.25
+"""Minimum seconds between rewrites of the static leases, so that creating many containers causes only a few."""
+_TRIGGERS = frozenset({CONTAINERS.name, STATUS.name, PROFILES.name})
+
+
+class Networks(ResourceReconciler[Network]):
+    """Manager for the networks on this member."""
+
+    entity = "network"
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node, NOUN)
+        self.interfaces = interfaces.InterfaceCache()
+        self._running: dict[str, Bridge] = {}
+        """The bridges that this process has started, by name, with their applied configuration."""
+        self._hosts: dict[str, list[StaticLease]] = {}
+        """The static leases last written for each network."""
+        self._static_leases = used_by.StaticLeases()
+        self.held_addresses: Callable[[], used_by.HeldAddresses] = dict
+        """Returns the addresses in use by running containers. Set by the container runner, which is created later."""
+        self._dnsmasq_lock = trio.Lock()
+        self.repairs = NetworkRepairer(node, self._running, self._dnsmasq_lock, self._repair)
+
+    # Host state
+
+    async def ensure_on_host(self, record: Network) -> dict[str, str]:
+        part = record.member_state(self._node.member)
+        bridge = self._bridge(record)
+        # Otherwise the repair task would re-add an interface that is being removed.
+        self._running.pop(record.name, None)
+        async with self._dnsmasq_lock:  # Otherwise the static lease writer could also start its dnsmasq.
+            hosts = (await self._static_leases.by_network(self._node.log, self.held_addresses())).get(record.name, [])
+            await bridge.start(hosts)
+            self._running[record.name], self._hosts[record.name] = bridge, hosts
+        with suppress(DriverError):  # The repair task detects and logs a firewall that is still closed.
+            await bridge.open_firewalls()
+        self.repairs.request_check()
+        return part.config
+
+    async def remove_from_host(self, record: Network) -> None:
+        self._running.pop(record.name, None)  # Otherwise its dnsmasq would be restarted when it exits.
+        self._hosts.pop(record.name, None)
+        async with self._dnsmasq_lock:
+            await self._bridge(record).delete()
+
+    def _bridge(self, record: Network) -> Bridge:
+        return Bridge(self._node.directory, record.name, record.config_for(self._node.member))
+
+    async def shut_down(self) -> None:
+        """Stop all networks, for host shutdown."""
+        running = dict(self._running)
+        self._running.clear()
+        for name, bridge in running.items():
+            try:
+                await bridge.stop()
+            except DriverError as error:
+                logger.warning("failed to stop network", network=name, error=str(error))
+
+    async def _repair(self, name: str) -> None:
+        await self._running[name].start(self._hosts.get(name, []))
+        await self._running[name].open_firewalls()
+
+    async def sync_static_leases(self, raft: RaftNode) -> None:
+        """Update the static DHCP leases whenever containers or profiles change, until cancelled."""
+        async with raft.watch(*_TRIGGERS) as changes:
+            async for _ in changes:
+                await self._write_hosts()
+                await trio.sleep(_MIN_LEASE_WRITE_INTERVAL)
+
+    async def write_static_leases(self, container: Expanded) -> None:
+        """Ensure that a local container's static DHCP leases are written, before it requests an address."""
+        for nic in used_by.nics_of(container):
+            host, known = used_by.host_of(nic), self._hosts.get(nic.parent)
+            if host is not None and known is not None and host not in known:
+                await self._write_hosts()
+                return
+
+    async def _write_hosts(self) -> None:
+        """Rewrite the static leases under a lock, so that an older state cannot overwrite a newer one."""
+        async with self._dnsmasq_lock:
+            await self._write_hosts_of(await self._static_leases.by_network(self._node.log, self.held_addresses()))
+
+    async def _write_hosts_of(self, found: Mapping[str, list[StaticLease]]) -> None:
+        for name, bridge in list(self._running.items()):
+            hosts, before = found.get(name, []), self._hosts.get(name, [])
+            if hosts == before:
+                continue
+            try:
+                bridge.write_hosts(hosts)
+                gone = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
+                if stale := gone | self._displaced(bridge, hosts):
+                    await bridge.release_leases(stale)
+            except (OSError, DriverError) as error:
+                logger.warning("failed to write static DHCP leases", network=name, error=str(error))
+            else:
+                self._hosts[name] = hosts
+
+    def _displaced(self, bridge: Bridge, hosts: list[StaticLease]) -> set[str]:
+        """Return the MAC addresses of stopped containers whose lease is for another container's static address.
+
+        dnsmasq would give the new owner a dynamic address until that lease expires."""
+        owners = {address: host.hwaddr for host in hosts for address in (host.ipv4, host.ipv6) if address}
+        if not owners:
+            return set()
+        held = self.held_addresses()
+        stopped = {host.hwaddr for host in hosts if (bridge.name, host.hwaddr) not in held}
+        found = bridge.dhcp_server().leases
+        return {one.hwaddr for one in found if owners.get(one.address, one.hwaddr) != one.hwaddr} & stopped
+
+    async def dhcp_server(self, name: str) -> DhcpServer | None:
+        """Return the state of a network's DHCP server on this member, or None for an unmanaged bridge."""
+        view = self._node.store.view()
+        if db.find_id(view, name) is None:
+            return None
+        return await trio.to_thread.run_sync(self._bridge(view.get_by_name(NETWORKS, name)[1]).dhcp_server)
+
+    # API requests
+
+    async def fill_defaults(self, config: Mapping[str, str], *, is_new: bool) -> dict[str, str]:
+        """Return a network configuration with `auto` values resolved to free subnets.
+
+        A new network also gets addresses and NAT by default.
+
+        Raises:
+            NodeError: No free subnet was found.
+        """
+        found = dict(config)
+        if is_fan(found):
+            if found.get("fan.underlay_subnet", "auto") in ("", "auto"):
+                found["fan.underlay_subnet"] = await self._find_underlay()
+        elif is_new:
+            found.setdefault("ipv4.address", "auto")
+            if addresses.has_ipv6():
+                found.setdefault("ipv6.address", "auto")
+        wanted = [version for version in (4, 6) if found.get(f"ipv{version}.address") == "auto"]
+        try:
+            async with trio.open_nursery() as nursery:
+                for version in wanted:
+                    nursery.start_soon(self._choose_subnet, version, found)
+        except* DriverError as errors:
+            raise NodeError(str(errors.exceptions[0])) from None
+        for version in wanted if is_new else ():
+            found.setdefault(f"ipv{version}.nat", "true")
+        return found
+
+    async def _find_underlay(self) -> str:
+        try:
+            return await trio.to_thread.run_sync(underlay.default_subnet)
+        except DriverError as error:
+            raise NodeError(str(error)) from None
+
+    async def _choose_subnet(self, version: int, config: dict[str, str]) -> None:
+        routes = await trio.to_thread.run_sync(interfaces.routed_subnets)
+        config[f"ipv{version}.address"] = await addresses.choose_subnet(version, routes)
+
+    async def check_name_available(self, name: str) -> None:
+        """Raise Invalid if this host already has an interface with the given name."""
+        if name in await trio.to_thread.run_sync(interfaces.names):
+            raise Invalid("The network already exists")
+
+    async def rename(self, name: str, new: str, requestor: str) -> None:
+        """Rename a network: stop it, move its state directory, and start it under the new name."""
+        view = self._node.store.view()
+        id, record = view.get_by_name(NETWORKS, name)
+        if new in await trio.to_thread.run_sync(interfaces.names):
+            raise AlreadyExists(f"Network '{new}' already exists")
+        old = self._bridge(record)
+        renamed = self._bridge(msgspec.structs.replace(record, name=new))
+        async with self._node.locks.hold(f"network:{id}", "rename"), Rollback() as undo:
+            self._node.store.dry_run(lambda tx: db.rename(tx, name, new))
+            undo.add(f"start network {name}", old.start)
+            await old.stop()
+            undo.add("move the network's state directory back", _move, renamed, old)
+            _move(old, renamed)
+            await self._node.store.transact(
+                lambda tx: db.rename(tx, name, new),
+                requestor=requestor,
+                request=f"rename network {name}",
+                undo=undo,
+            )
+            self._running.pop(name, None)
+        await self.await_changed(id)
+
+    def leases(self, name: str) -> list[dict[str, str]]:
+        """Return a network's DHCP leases: the static leases of all containers, then the dynamic leases on this host.
+
+        Raises:
+            NotFound: The network is not managed.
+            Invalid: The lease file cannot be read.
+        """
+        view = self._node.store.view()
+        if db.find_id(view, name) is None:
+            raise NotFound("Leases not found")
+        _id, record = view.get_by_name(NETWORKS, name)
+        static = [
+            leases.Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")
+            for nic in used_by.nics(view)
+            if nic.parent == name and nic.type == "bridged"
+            for address in (nic.ipv4, nic.ipv6)
+            if address
+        ]
+        try:
+            dynamic = leases.read(self._bridge(record).directory)
+        except DriverError as error:
+            raise Invalid(str(error)) from None
+        known = {(lease.hwaddr, lease.address) for lease in static}
+        found = [*static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
+        return [asdict(lease) for lease in found]
+
+
+def _move(old: Bridge, new: Bridge) -> None:
+    if old.directory.exists():
+        old.directory.rename(new.directory)

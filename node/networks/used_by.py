@@ -1,0 +1,177 @@
+"""Find the containers and NICs attached to each network, and derive their static DHCP leases.
+
+This scans the expanded devices instead of keeping references. A NIC can come from a profile, name a network that does
+not exist yet, and keep the old name when a network is renamed.
+"""
+
+import ipaddress
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+
+import trio
+
+from lxdnode.drivers.devices.nic.device import expand_network
+from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.store.tables import View
+from lxdnode.raft.node import RaftNode
+
+_SCAN_BATCH_SIZE = 64
+"""Number of items that a scan processes before yielding to the event loop."""
+_TYPES = ("bridged", "macvlan", "physical", "sriov")
+HeldAddresses = Mapping[tuple[str, str], str]
+"""Maps (network, IP or MAC address) to the ID of the local running or starting container that holds the address."""
+_NONE_HELD: HeldAddresses = MappingProxyType({})
+
+
+@dataclass(frozen=True)
+class Nic:
+    """A container NIC, with its parent interface on the host and the addresses for its DHCP leases."""
+
+    container: str
+    device: str
+    type: str
+    parent: str
+    hwaddr: str
+    ipv4: str
+    ipv6: str
+
+
+def nics(view: View) -> Iterator[Nic]:
+    """Yield every NIC of every container on all members, ordered by container ID."""
+    for id, _container in view.all(CONTAINERS):
+        yield from nics_of(expand(view, id))
+
+
+def nics_of(found: Expanded) -> Iterator[Nic]:
+    """Yield the NICs of one container."""
+    for name, device in found.effective_devices.items():
+        if nic := describe(found.name, name, device, found.local.get(f"volatile.{name}.hwaddr", "")):
+            yield nic
+
+
+def describe(container: str, name: str, device: Mapping[str, str], hwaddr: str) -> Nic | None:
+    """Return a device as a Nic with its addresses in canonical form, or None if it has no parent interface.
+
+    Args:
+        hwaddr: The MAC address to use if the device has none of its own.
+    """
+    device = expand_network(device)
+    if device.get("type") != "nic" or device.get("nictype") not in _TYPES:
+        return None
+    vlan, parent = device.get("vlan", ""), device.get("parent", "")
+    return Nic(
+        container=container,
+        device=name,
+        type=device["nictype"],
+        parent=f"{parent}.{vlan}" if vlan and device["nictype"] != "sriov" else parent,
+        hwaddr=(device.get("hwaddr") or hwaddr).lower(),
+        ipv4=_canonical(device.get("ipv4.address", "")),
+        ipv6=_canonical(device.get("ipv6.address", "")),
+    )
+
+
+def _canonical(address: str) -> str:
+    try:
+        return address and str(ipaddress.ip_address(address))
+    except ValueError:
+        return ""  # `none`
+
+
+def containers(view: View, network: str) -> list[str]:
+    """Return the sorted names of the containers attached to a network."""
+    return sorted({nic.container for nic in nics(view) if nic.parent == network})
+
+
+async def by_network(view: View) -> dict[str, list[str]]:
+    """Return the sorted names of the containers attached to each network or host interface, in one scan."""
+    found: dict[str, set[str]] = {}
+    for count, nic in enumerate(nics(view), 1):
+        found.setdefault(nic.parent, set()).add(nic.container)
+        if count % _SCAN_BATCH_SIZE == 0:
+            await trio.lowlevel.checkpoint()
+    return {parent: sorted(names) for parent, names in found.items()}
+
+
+@dataclass(frozen=True)
+class _Candidate:
+    """A NIC's request for a static lease. If several request the same address, the highest `rank` wins."""
+
+    id: str
+    network: str
+    host: StaticLease
+    rank: tuple[bool, bool, float, float]
+
+
+def _candidates(found: Expanded, member: int) -> list[_Candidate]:
+    """Return the static lease requests of a container's NICs.
+
+    Running containers rank first, then this member's, then the most recently used, which may still hold the lease.
+    """
+    container, status = found.container, found.status
+    rank = (status.state != STOPPED, container.member == member, status.last_used_at, -container.created_at)
+    return [_Candidate(found.id, nic.parent, host, rank) for nic in nics_of(found) if (host := host_of(nic))]
+
+
+def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
+    """Assign each address to one NIC. Given duplicates, dnsmasq would use whichever file it happens to read first."""
+    owners = dict(held)
+
+    def wins(one: _Candidate, address: str) -> bool:
+        return bool(address) and owners.setdefault((one.network, address), one.id) == one.id
+
+    found: dict[str, list[StaticLease]] = {}
+    for one in sorted(candidates, key=lambda one: one.rank, reverse=True):
+        if wins(one, (host := one.host).hwaddr):
+            if host.ipv4 and not wins(one, host.ipv4):
+                host = replace(host, ipv4="")
+            if host.ipv6 and not wins(one, host.ipv6):
+                host = replace(host, ipv6="")
+            found.setdefault(one.network, []).append(host)
+    return {network: sorted(hosts, key=lambda host: host.name) for network, hosts in found.items()}
+
+
+class StaticLeases:
+    """Computes the static DHCP leases of each network incrementally.
+
+    This runs on every member after every container change, so it rereads only the containers that have changed.
+    """
+
+    def __init__(self) -> None:
+        self._log: RaftNode | None = None
+        self._index = 0
+        self._by_container: dict[str, list[_Candidate]] = {}
+        """Lease requests by container ID, as of the last Raft index read."""
+
+    async def by_network(self, log: RaftNode, held: HeldAddresses = _NONE_HELD) -> dict[str, list[StaticLease]]:
+        """Return each network's static leases in the latest database state, sorted by container name.
+
+        No two leases share an address.
+        """
+        view, changed = View(log.state), self._changed(log)
+        known = {} if changed is None else dict(self._by_container)
+        for count, id in enumerate(view.raw_records(CONTAINERS.name, "") if changed is None else changed, 1):
+            known.pop(id, None)
+            if view.get(CONTAINERS, id):
+                known[id] = _candidates(expand(view, id), log.identity.member)
+            if count % _SCAN_BATCH_SIZE == 0:
+                await trio.lowlevel.checkpoint()
+        self._log, self._index, self._by_container = log, view.state.index, known
+        return _resolve([one for id in sorted(known) for one in known[id]], held)
+
+    def _changed(self, log: RaftNode) -> set[str] | None:
+        """Return the IDs of the containers whose NICs may have changed since the last call, or None if any may have."""
+        changes = log.changes_since(self._index) if log is self._log else None
+        keys = [key for change in changes or () for key in change.keys]
+        if changes is None or any(table == PROFILES.name for table, _group, _id in keys):
+            return None
+        return {id for table, _group, id in keys if table in (CONTAINERS.name, STATUS.name)}
+
+
+def host_of(nic: Nic) -> StaticLease | None:
+    """Return the dnsmasq static lease entry for a NIC, or None if it is not bridged or has no MAC address."""
+    if nic.type != "bridged" or not nic.hwaddr:
+        return None
+    return StaticLease(nic.container, nic.hwaddr, nic.ipv4, nic.ipv6)

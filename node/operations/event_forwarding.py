@@ -1,0 +1,221 @@
+"""Relay the events and operations of other cluster members to this member's clients.
+
+A websocket to each peer's /1.0/events (a feed) is kept open only while local clients are listening.
+"""
+
+import math
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+import structlog
+import trio
+from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.http.websocket_client import upgrade
+from lxdnode.node.members.db import find_member, members, name_of
+from lxdnode.node.members.peers import Peers
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.operations.events import Events
+from lxdnode.node.operations.operations import SUCCESS, lost_operation, parse_id
+from lxdnode.node.settings.settings import Settings
+from lxdnode.node.store.store import Store
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+
+LINGER = 60.0
+"""Seconds to keep feeds open after the last client disconnects, since another `lxc` command often follows."""
+READY_LIMIT = 5.0
+"""Maximum seconds that a forwarded 202 response waits for the event feed from its member."""
+_ACCEPT_LIMIT = 4.0
+"""Seconds for a member to accept a feed. A member that has just started may take three."""
+_PING_EVERY, _PONG_LIMIT = 5.0, 10.0
+_FIRST_DELAY, _LAST_DELAY = 0.2, 3.0
+_TYPES = "operation,logging"
+_FEED_ERRORS = (NodeError, ConnectionClosed, HandshakeError, trio.BrokenResourceError, trio.TooSlowError)
+
+
+class _Message(msgspec.Struct):
+    type: str
+    timestamp: str
+    metadata: dict[str, Any]
+
+
+class _Feed:
+    """State of one peer's event feed: whether it is connected, and the IDs of the peer's running operations."""
+
+    def __init__(self) -> None:
+        self.live = trio.Event()
+        self.running: set[str] = set()
+
+
+class EventForwarder:
+    """Maintains the event feeds from all other cluster members."""
+
+    def __init__(self, store: Store, peers: Peers, events: Events) -> None:
+        self._store = store
+        self._peers = peers
+        self._events = events
+        self._settings = Settings(store)
+        self._feeds: dict[int, _Feed] = {}
+
+    async def wait_until_ready(self, number: int) -> None:
+        """Wait until a member's events are being relayed, unless no client is listening.
+
+        Call this before forwarding a 202 response. Otherwise `lxc` could miss the operation's final event and hang.
+        """
+        if self._events.has_clients:
+            with trio.move_on_after(READY_LIMIT):
+                await self._feed(number).live.wait()
+
+    async def operations(self) -> list[dict[str, Any]]:
+        """Return the operations of all other reachable members, as API objects."""
+        found: list[dict[str, Any]] = []
+
+        async def ask(number: int) -> None:
+            try:
+                found.extend(await self._operations_of(number))
+            except NodeError as error:
+                logger.info("failed to list the operations of a member", member=number, error=str(error))
+
+        async with trio.open_nursery() as nursery:
+            for number in self._others():
+                nursery.start_soon(ask, number)
+        return found
+
+    async def run(self, raft: RaftNode) -> None:
+        """Keep a feed open to every other member while clients are listening, until cancelled."""
+        self._feeds.clear()
+        while True:
+            while not self._events.has_clients:
+                await self._events.changed.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._follow_members, raft)
+                await self._until_unused()
+                nursery.cancel_scope.cancel()
+            self._feeds.clear()
+
+    async def _until_unused(self) -> None:
+        while True:
+            while self._events.has_clients:
+                await self._events.changed.wait()
+            with trio.move_on_after(LINGER):
+                while not self._events.has_clients:
+                    await self._events.changed.wait()
+            if not self._events.has_clients:
+                return
+
+    async def _follow_members(self, raft: RaftNode) -> None:
+        """Start an event feed for each current member and for each member that joins later."""
+        started: set[int] = set()
+        async with trio.open_nursery() as nursery, raft.watch(MEMBERS.name) as changes:
+            while True:
+                for number in set(self._others()) - started:
+                    nursery.start_soon(self._follow, number)
+                    started.add(number)
+                await anext(changes)
+
+    def _others(self) -> Iterable[int]:
+        raft = self._store.member
+        return [member.number for member in members(self._store.view()) if member.number != raft]
+
+    def _feed(self, number: int) -> _Feed:
+        return self._feeds.setdefault(number, _Feed())
+
+    async def _follow(self, number: int) -> None:
+        """Keep one member's event feed connected, with exponential backoff, until that member is removed."""
+        feed, delay, logged = self._feed(number), _FIRST_DELAY, False
+        while not self._fail_lost(number, feed):
+            try:
+                await self._read(number, feed)
+                delay = _FIRST_DELAY
+            except* _FEED_ERRORS as errors:
+                if feed.live.is_set() or not logged:  # Log once per outage.
+                    broken = isinstance(errors.exceptions[0], ConnectionClosed)
+                    why = "the connection was closed" if broken else str(errors.exceptions[0])
+                    logger.info(
+                        "cannot receive events from a member", member=name_of(self._store.view(), number), why=why
+                    )
+                logged = True
+            if feed.live.is_set():
+                feed.live, delay = trio.Event(), _FIRST_DELAY
+            await trio.sleep(delay)
+            delay = min(delay * 2, _LAST_DELAY)
+
+    async def _read(self, number: int, feed: _Feed) -> None:
+        """Connect to a member's event stream, catch up on missed operations, and relay events until it disconnects."""
+        async with self._peers.connected(number) as stream, trio.open_nursery() as nursery:
+            with trio.fail_after(_ACCEPT_LIMIT):
+                socket = await upgrade(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
+            nursery.start_soon(_keep_alive, socket)
+            await self._resync_operations(number, feed)
+            feed.live.set()
+            while True:
+                self._relay(number, feed, msgspec.json.decode(await socket.get_message(), type=_Message))
+
+    def _relay(self, number: int, feed: _Feed, message: _Message) -> None:
+        if message.type == "operation":
+            self._track_operation(feed, message.metadata)
+        self._events.relay(number, message.type, message.timestamp, message.metadata)
+
+    def _track_operation(self, feed: _Feed, operation: dict[str, Any]) -> None:
+        if operation["status_code"] >= SUCCESS:
+            feed.running.discard(operation["id"])
+        else:
+            feed.running.add(operation["id"])
+
+    async def _resync_operations(self, number: int, feed: _Feed) -> None:
+        """Publish the current state of a member's operations after connecting to it.
+
+        Operations that were running and that the member no longer lists are reported as failed.
+        """
+        current = await self._operations_of(number)
+        ids = {operation["id"] for operation in current}
+        for id in feed.running - ids:
+            self._report_lost(
+                number, feed, id, "the operation finished while its member was unreachable: its outcome is unknown"
+            )
+        for operation in current:
+            self._track_operation(feed, operation)
+            self._events.relay(number, "operation", operation["updated_at"], operation)
+
+    def _fail_lost(self, number: int, feed: _Feed) -> bool:
+        """Report operations as failed if their member has restarted, gone offline or been removed.
+
+        Returns whether the member has left the cluster.
+        """
+        member = find_member(self._store.view(), number)
+        if member is None or member.phase == "removed":
+            incarnation = math.inf
+        else:
+            incarnation = math.inf if self._is_offline(number) else member.incarnation
+        for id in list(feed.running):
+            parsed = parse_id(id)
+            if parsed is not None and parsed[1] < incarnation:
+                self._report_lost(
+                    number, feed, id, f"member {member.name if member else number} restarted or went offline"
+                )
+        return member is None or member.phase == "removed"
+
+    def _is_offline(self, number: int) -> bool:
+        age = self._store.log.liveness().get(number, 0.0)
+        return age > self._settings.number("cluster.offline_threshold")
+
+    def _report_lost(self, number: int, feed: _Feed, id: str, message: str) -> None:
+        feed.running.discard(id)
+        operation = lost_operation(id, message)
+        self._events.relay(number, "operation", operation["updated_at"].isoformat(), operation)
+
+    async def _operations_of(self, number: int) -> list[dict[str, Any]]:
+        response = await self._peers.query(number, "/1.0/operations?recursion=1")
+        return [operation for of_status in response.metadata().values() for operation in of_status]
+
+
+async def _keep_alive(socket: WebSocketConnection) -> None:
+    """Ping a peer's websocket periodically, and raise trio.TooSlowError if it does not respond."""
+    while True:
+        await trio.sleep(_PING_EVERY)
+        with trio.fail_after(_PONG_LIMIT):
+            await socket.ping()

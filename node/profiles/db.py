@@ -1,0 +1,124 @@
+"""Validation, queries and transaction functions for profile records."""
+
+import uuid
+from collections.abc import Mapping
+
+import msgspec
+
+from lxdnode.drivers.config import without_empty
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError
+from lxdnode.node.instances.records import CONTAINERS, Container, expand
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
+from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
+from lxdnode.node.store.tables import Tx, View
+
+Devices = Mapping[str, Mapping[str, str]]
+
+
+def check_name(name: str) -> None:
+    """Raise Invalid if a profile name is empty, is "." or "..", or contains a slash or a control character."""
+    if not name:
+        raise Invalid("No name provided")
+    if "/" in name:
+        raise Invalid("Profile names may not contain slashes")
+    if name in (".", "..") or any(character < " " for character in name):
+        raise Invalid(f"Invalid profile name '{name}'")
+
+
+def check_content(profile: Profile, previous: Profile) -> None:
+    """Validate a profile's keys, values and devices. Unsupported keys that `previous` had may stay.
+
+    Raises:
+        ValueError: Validation failed. Messages match LXD's.
+    """
+    changed = {key: value for key, value in profile.config.items() if previous.config.get(key) != value}
+    validate_config(CONTAINER_KEYS.known(profile.config) | changed, profile=True)
+    validate_devices(without_kept_keys(profile.devices, previous.devices))
+
+
+def create(tx: Tx, profile: Profile) -> str:
+    """Create a profile and return its ID."""
+    check_name(profile.name)
+    profile = _with_content(profile, profile.config, profile.devices)
+    try:
+        check_content(profile, Profile(name=profile.name))
+    except ValueError as error:
+        raise Invalid(str(error)) from None
+    if tx.find(KIND, profile.name) is not None:
+        raise Invalid("The profile already exists")
+    id = str(uuid.uuid4())
+    tx.register_name(KIND, profile.name, id)
+    tx.put(PROFILES, id, profile)
+    return id
+
+
+def replace(tx: Tx, name: str, description: str, config: Mapping[str, str], devices: Devices) -> str:
+    """Replace a profile's description, configuration and devices, and return its ID.
+
+    As in LXD, invalid content results in status 500 rather than 400.
+    """
+    id, profile = tx.get_by_name(PROFILES, name)
+    changed = _with_content(msgspec.structs.replace(profile, description=description), config, devices)
+    try:
+        check_content(changed, profile)
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+    if changed != profile:
+        tx.put(PROFILES, id, changed)
+        _check_root_disks(tx, id)
+    return id
+
+
+def _check_root_disks(tx: Tx, id: str) -> None:
+    """Raise NodeError if a profile change would remove an inherited root disk or move it to another pool.
+
+    Containers with a local root disk are skipped. Their errors are reported after the change is saved.
+    """
+    for user, container in containers_using(tx, id):
+        if any(is_root(device) for device in container.devices.values()):
+            continue
+        try:
+            pool = root_disk(expand(tx, user).devices)[1].get("pool", "")
+        except ValueError:
+            pool = ""
+        if pool != container.pool:
+            raise NodeError("At least one container relies on this profile's root disk device.")
+
+
+def containers_using(view: View, id: str) -> list[tuple[str, Container]]:
+    """Return (ID, record) for each container that uses a profile, sorted by name."""
+    users = (user.partition(":") for user in view.users(PROFILES.reference(id)))
+    found = [(id, view.get(CONTAINERS, id)) for kind, _, id in users if kind == "container"]
+    there = [(id, container) for id, container in found if container is not None]
+    return sorted(there, key=lambda one: one[1].name)
+
+
+def _with_content(profile: Profile, config: Mapping[str, str], devices: Devices) -> Profile:
+    filled_devices = {device: without_empty(entry) for device, entry in devices.items()}
+    return msgspec.structs.replace(profile, config=without_empty(config), devices=filled_devices)
+
+
+def rename(tx: Tx, name: str, new: str) -> None:
+    """Rename a profile."""
+    if name == DEFAULT:
+        raise Forbidden("The 'default' profile cannot be renamed")
+    check_name(new)
+    id, profile = tx.get_by_name(PROFILES, name)
+    if tx.find(KIND, new) is not None:
+        raise AlreadyExists(f"Name '{new}' already in use")
+    tx.release_name(KIND, name)
+    tx.register_name(KIND, new, id)
+    tx.put(PROFILES, id, msgspec.structs.replace(profile, name=new))
+
+
+def remove(tx: Tx, name: str) -> None:
+    """Delete a profile that is not in use."""
+    if name == DEFAULT:
+        raise Forbidden("The 'default' profile cannot be deleted")
+    id, _profile = tx.get_by_name(PROFILES, name)
+    if tx.users(PROFILES.reference(id)):
+        raise Invalid("Profile is currently in use")
+    tx.release_name(KIND, name)
+    tx.delete(PROFILES, id)

@@ -1,0 +1,289 @@
+"""Define and validate the configuration keys of containers and profiles."""
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+
+from lxdnode.drivers.config import (
+    InvalidKey,
+    Key,
+    Table,
+    anything,
+    boolean,
+    cpus,
+    integer,
+    is_true,
+    memory,
+    one_of,
+    priority,
+    size,
+    uint32,
+)
+from lxdnode.drivers.linux.idmap import parse_raw
+from lxdnode.drivers.lxc import seccomp
+from lxdnode.drivers.storage.keys import check_expiry
+from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, check_pattern, check_schedule
+
+UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
+"""Daemon environment variable that, if `true`, requires every container to use a user namespace."""
+
+SYSCTL = "linux.sysctl."
+_NAMESPACED_SYSCTLS = """
+    net.* fs.mqueue.* kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni kernel.sem kernel.shm_rmid_forced
+    kernel.shmall kernel.shmmax kernel.shmmni
+""".split()
+"""The sysctls of the network, IPC and UTS namespaces. In a privileged container any other would change the host."""
+_SYSCTL_NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)+")
+_VM_ONLY = """
+    agent.nic_config boot.debug_edk2 limits.memory.hugepages migration.stateful raw.qemu raw.qemu.conf
+    security.agent.metrics security.csm security.secureboot security.sev security.sev.*
+""".split()
+"""Keys for virtual machines, which LXD also ignores for containers. They appear in profiles shared with VMs."""
+
+
+def _one_line(value: str) -> None:
+    if not value.replace("\t", " ").isprintable():
+        raise ValueError(f"Invalid sysctl value {value!r}: it must be a single line")
+
+
+CONTAINER_KEYS = Table(
+    "Unknown configuration key: {key}",
+    [
+        Key(
+            "boot.autostart",
+            boolean,
+            doc="Start the container when the daemon starts; if unset, restore its last state",
+        ),
+        Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this container's start"),
+        Key("boot.autostart.priority", integer, "0", doc="Containers with a higher value start first"),
+        Key(
+            "boot.host_shutdown_timeout",
+            integer,
+            "30",
+            live=True,
+            extension="container_host_shutdown_timeout",
+            doc="Seconds to wait for a clean stop when the host goes down",
+        ),
+        Key(
+            "boot.stop.priority",
+            integer,
+            "0",
+            live=True,
+            extension="container_stop_priority",
+            doc="Containers with a higher value stop first",
+        ),
+        Key("cloud-init.network-config", live=True, extension="cloud_init", doc="cloud-init's network configuration"),
+        Key("cloud-init.user-data", live=True, extension="cloud_init", doc="cloud-init's user data"),
+        Key("cloud-init.vendor-data", live=True, extension="cloud_init", doc="cloud-init's vendor data"),
+        Key("environment.*", live=True, doc="Environment variables for init and for executed commands"),
+        Key("image.*", live=True, extension="container_image_properties", doc="Properties of the image"),
+        Key("limits.cpu", cpus, live=True, doc="Number of CPUs, or a list of them (`0-1,3`)"),
+        Key("limits.cpu.allowance", live=True, default="100%", doc="`50%` as a share, `25ms/100ms` as a hard limit"),
+        Key("limits.cpu.priority", priority, "10", live=True, doc="Weight among containers of the same share"),
+        Key("limits.disk.priority", priority, "5", live=True, doc="Weight of block I/O"),
+        Key("limits.kernel.*", extension="kernel_limits", doc="A resource limit of init: `soft:hard` or `unlimited`"),
+        Key("limits.memory", memory, live=True, doc="A size, or a percentage of the host's memory"),
+        Key("limits.memory.enforce", one_of("soft", "hard"), "hard", live=True, doc="Whether the limit is strict"),
+        Key("limits.memory.swap", boolean, "true", live=True, doc="Whether memory may be swapped out"),
+        Key("limits.memory.swap.priority", priority, "10", live=True, doc="Swap priority of the container's memory"),
+        Key(
+            "limits.network.priority",
+            priority,
+            "0",
+            live=True,
+            doc="Priority of outgoing traffic, if the kernel has the net_prio cgroup controller",
+        ),
+        Key(
+            "limits.processes",
+            integer,
+            live=True,
+            doc="Maximum number of processes; if unset, a quarter of the host's limit",
+        ),
+        Key("linux.kernel_modules", live=True, doc="Modules to load before the start, separated by commas"),
+        *(Key(SYSCTL + name, _one_line, extension="linux_sysctl") for name in _NAMESPACED_SYSCTLS),
+        Key("migration.incremental.memory", boolean, "false", live=True, extension="migration_pre_copy"),
+        Key("migration.incremental.memory.goal", uint32, "70", live=True, extension="migration_pre_copy"),
+        Key("migration.incremental.memory.iterations", uint32, "10", live=True, extension="migration_pre_copy"),
+        Key("nvidia.runtime", boolean, "false", extension="nvidia_runtime", doc="Pass NVIDIA's runtime libraries"),
+        Key("raw.apparmor", live=True, doc="Lines added to the AppArmor profile, where the kernel has AppArmor"),
+        Key(
+            "raw.idmap",
+            extension="id_map",
+            doc="Extra ID mappings as `both|uid|gid HOST CONTAINER` lines, using host IDs that are delegated to root",
+        ),
+        Key("raw.lxc", doc="Lines added to the LXC configuration"),
+        Key("raw.seccomp", extension="container_syscall_filtering", doc="The complete seccomp policy"),
+        Key("security.devlxd", boolean, "true", live=True, extension="restrict_devlxd", doc="Whether /dev/lxd exists"),
+        Key("security.devlxd.images", boolean, "false", live=True, extension="devlxd_images"),
+        Key("security.idmap.base", uint32, extension="id_map_base", doc="First host ID of an isolated ID map"),
+        Key(
+            "security.idmap.isolated",
+            boolean,
+            "false",
+            extension="id_map",
+            doc="Use an ID map that no other container shares",
+        ),
+        Key("security.idmap.size", uint32, extension="id_map", doc="Size of an isolated ID map"),
+        Key("security.nesting", boolean, "false", doc="Whether containers may run inside"),
+        Key("security.privileged", boolean, "false", doc="Run the container without a user namespace"),
+        Key("security.protection.delete", boolean, "false", live=True, extension="container_protection_delete"),
+        Key("security.syscalls.allow", doc="The only system calls that are allowed, one per line"),
+        Key("security.syscalls.deny", doc="System calls to deny, one per line"),
+        Key("security.syscalls.deny_compat", boolean, "false", doc="Deny calls that only 32-bit ABIs have"),
+        Key("security.syscalls.deny_default", boolean, "true", doc="Deny the default list of system calls"),
+        Key("security.syscalls.blacklist", extension="container_syscall_filtering"),
+        Key("security.syscalls.blacklist_compat", boolean, "false", extension="container_syscall_filtering"),
+        Key("security.syscalls.blacklist_default", boolean, "true", extension="container_syscall_filtering"),
+        Key("security.syscalls.whitelist", extension="container_syscall_filtering"),
+        Key(
+            "snapshots.expiry",
+            check_expiry,
+            live=True,
+            extension="snapshot_expiry",
+            doc="How long snapshots are kept, such as `1d 12H`",
+        ),
+        Key("snapshots.pattern", check_pattern, DEFAULT_PATTERN, live=True, extension="snapshot_scheduling"),
+        Key(
+            "snapshots.schedule",
+            check_schedule,
+            live=True,
+            extension="snapshot_scheduling",
+            doc="Cron expression or schedule aliases",
+        ),
+        Key("snapshots.schedule.stopped", boolean, "false", live=True, extension="snapshot_scheduling"),
+        Key("user.*", live=True, doc="Free text, readable inside through /dev/lxd"),
+        Key("volatile.apply_quota", size, doc="Root disk size to apply at the next start"),
+        Key("volatile.apply_template", doc="The template trigger of the next start"),
+        Key("volatile.base_image", doc="Fingerprint of the image"),
+        Key("volatile.cloud-init.instance-id", doc="cloud-init runs its first-boot steps again when this changes"),
+        Key("volatile.idmap.base", doc="First host ID of the ID map for the next start"),
+        Key("volatile.idmap.next", doc="ID map for the next start, as JSON"),
+        Key("volatile.last_state.idmap", doc="ID map by which the root file system is shifted on disk, as JSON"),
+        Key("volatile.last_state.power", doc="Last known power state of the container"),
+        Key("volatile.*.host_name", anything),
+        Key("volatile.*.hwaddr", anything),
+        Key("volatile.*.name", anything),
+        *(Key(name, live=True, doc="For virtual machines only") for name in _VM_ONLY),
+    ],
+)
+"""All configuration keys of a container. A profile accepts the same keys, except `volatile.*` and `image.*`."""
+
+
+def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
+    """Validate each key of a local or expanded configuration, and then the constraints between keys.
+
+    Raises:
+        InvalidKey: Validation failed. Messages match LXD's.
+    """
+    for name in sorted(config) if profile else ():
+        for kind in ("volatile", "image"):
+            if name.startswith(f"{kind}."):
+                raise InvalidKey(f"{kind.capitalize()} keys can only be set on containers.")
+    _check_sysctls(config)
+    CONTAINER_KEYS.validate(config)
+    _check_allowance(config.get("limits.cpu.allowance", ""))
+    _check_kernel_limits(config)
+    seccomp.validate(config)
+    _check_raw_lxc(config.get("raw.lxc", ""))
+    if os.environ.get(UNPRIVILEGED_ONLY) == "true":
+        _check_unprivileged(config)
+
+
+def _check_sysctls(config: Mapping[str, str]) -> None:
+    for key in sorted(key for key in config if key.startswith(SYSCTL)):
+        if not _SYSCTL_NAME.fullmatch(key.removeprefix(SYSCTL)):
+            raise InvalidKey(f'Invalid configuration key "{key}": expected a name such as {SYSCTL}net.ipv4.ip_forward')
+        if CONTAINER_KEYS.find(key) is None:
+            raise InvalidKey(
+                f'Cannot set "{key}": this sysctl is not namespaced, so it would apply to the whole host. '
+                "Set it on the host instead"
+            )
+
+
+def _check_allowance(value: str) -> None:
+    if value:
+        parse_allowance(value)
+
+
+def parse_allowance(value: str) -> tuple[int, int] | int:
+    """Parse `limits.cpu.allowance`: `50%` gives 50, and `25ms/100ms` gives (quota, period) in milliseconds.
+
+    Raises:
+        InvalidKey: The value has neither form.
+    """
+    if match := _SHARE.fullmatch(value):
+        return int(match[1])
+    if match := _HARD.fullmatch(value):
+        return int(match[1]), int(match[2])
+    raise InvalidKey(f"Invalid allowance: {value}")
+
+
+_SHARE = re.compile(r"([0-9]{1,9})%")
+_HARD = re.compile(r"([0-9]{1,9})(?:ms)?/([0-9]{1,9})(?:ms)?")
+_KERNEL_LIMIT = re.compile(r"(?:([0-9]+)|unlimited)(?::(?:([0-9]+)|unlimited))?")
+
+
+def _is_kernel_limit(value: str) -> bool:
+    match = _KERNEL_LIMIT.fullmatch(value)
+    return match is not None and all(not part or int(part) < 1 << 64 for part in match.groups())
+
+
+def _check_kernel_limits(config: Mapping[str, str]) -> None:
+    """Check that `limits.kernel.*` values are `soft:hard` or a single limit, with LXD's message for liblxc errors."""
+    for key, value in config.items():
+        if key.startswith("limits.kernel.") and value and not _is_kernel_limit(value):
+            raise InvalidKey(f"Failed to set LXC config: lxc.prlimit.{key.removeprefix('limits.kernel.')}={value}")
+
+
+_FORBIDDEN_RAW_LXC = {
+    "lxc.logfile": "Setting lxc.logfile is not allowed",
+    "lxc.log.file": "Setting lxc.logfile is not allowed",
+    "lxc.syslog": "Setting lxc.log.syslog is not allowed",
+    "lxc.log.syslog": "Setting lxc.log.syslog is not allowed",
+    "lxc.ephemeral": "Setting lxc.ephemeral is not allowed",
+    # The daemon finds the cgroup by name.
+    "lxc.cgroup.dir.container": "Setting lxc.cgroup.dir.container is not allowed",
+}
+_PRLIMIT_ERROR = (
+    'Process limits should be set via "limits.kernel.[limit name]" and not directly via "lxc.prlimit.[limit name]"'
+)
+
+
+def _raw_lxc_keys(text: str) -> Iterator[str]:
+    """Yield the lowercased key of each `raw.lxc` line, raising InvalidKey for a line without one."""
+    for line in text.splitlines():
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        if "=" not in line:
+            raise InvalidKey(f"Invalid raw.lxc line: {line}")
+        yield line.split("=", 1)[0].strip().lower()
+
+
+def _check_raw_lxc(text: str) -> None:
+    for name in _raw_lxc_keys(text):
+        if name in _FORBIDDEN_RAW_LXC:
+            raise InvalidKey(_FORBIDDEN_RAW_LXC[name])
+        if name.startswith("lxc.prlimit."):
+            raise InvalidKey(_PRLIMIT_ERROR)
+        if name.startswith("lxc.net.") and not _is_address_of_interface(name):
+            raise InvalidKey("Only interface-specific ipv4/ipv6 lxc.net. keys are allowed")
+
+
+def _check_unprivileged(config: Mapping[str, str]) -> None:
+    """Reject configuration that would give a container the host's root user."""
+    only = "LXD was configured to only allow unprivileged containers"
+    if is_true(config.get("security.privileged")):
+        raise InvalidKey(only)
+    for entry in parse_raw(config.get("raw.idmap", "")):
+        if entry.Hostid == 0:
+            raise InvalidKey(f"Cannot map root user into container as {only}")
+    for name in _raw_lxc_keys(config.get("raw.lxc", "")):
+        if name in ("lxc.idmap", "lxc.id_map", "lxc.include"):
+            raise InvalidKey(f"{name} can't be set in raw.lxc as {only}")
+
+
+def _is_address_of_interface(name: str) -> bool:
+    parts = name.split(".")
+    return (
+        len(parts) == 5 and parts[2].isdigit() and parts[3] in ("ipv4", "ipv6") and parts[4] in ("address", "gateway")
+    )

@@ -1,0 +1,99 @@
+"""Build the `environment` object of GET /1.0."""
+
+import ipaddress
+import os
+import platform
+import socket
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+import psutil
+
+from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.node.members.db import is_clustered, name_of
+from lxdnode.node.store.tables import View
+from lxdnode.node.tls.keypair import KeyPair
+from lxdnode.node.version import LXD_VERSION, VERSION
+
+
+@dataclass
+class HostInfo:
+    """Host and process information that is collected once at daemon startup."""
+
+    kernel: str = field(default_factory=platform.system)
+    kernel_version: str = field(default_factory=platform.release)
+    kernel_architecture: str = field(default_factory=platform.machine)
+    architectures: list[str] = field(default_factory=host_architectures)
+    pid: int = field(default_factory=os.getpid)
+
+
+def environment(
+    view: View,
+    member: int,
+    facts: HostInfo,
+    keypair: KeyPair,
+    address: str,
+    storage: Iterable[tuple[str, str]],
+    liblxc: str,
+    excluded: str,
+) -> dict[str, Any]:
+    """Return the `environment` object of GET /1.0.
+
+    Args:
+        keypair: Key pair that the TLS listener presents.
+        address: Value of core.https_address.
+        storage: (driver, version) of each storage driver in use.
+        liblxc: Version of liblxc.
+        excluded: Why this server was excluded from its cluster, or "".
+    """
+    drivers = sorted(set(storage))
+    clustered = is_clustered(view)
+    return {
+        "addresses": addresses_of(address),
+        "architectures": facts.architectures,
+        "certificate": keypair.certificate,
+        "certificate_fingerprint": keypair.fingerprint,
+        "driver": "lxc",
+        "driver_version": liblxc,
+        "kernel": facts.kernel,
+        "kernel_architecture": facts.kernel_architecture,
+        "kernel_version": facts.kernel_version,
+        "server": "lxd",
+        "server_pid": facts.pid,
+        "server_version": LXD_VERSION,
+        "lxd_node_version": VERSION,
+        "lxd_node_excluded": excluded,
+        "storage": " | ".join(name for name, _version in drivers),
+        "storage_version": " | ".join(version for _name, version in drivers),
+        "server_clustered": clustered,
+        "server_name": name_of(view, member) if clustered else socket.gethostname(),
+    }
+
+
+def addresses_of(address: str) -> list[str]:
+    """Expand a listen address into host:port strings for clients. A wildcard expands to all global addresses."""
+    if not address:
+        return []
+    host, _colon, port = address.rpartition(":")
+    host = host.strip("[]")
+    if host not in ("", "0.0.0.0", "::"):
+        return [address]
+    families = (4,) if host == "0.0.0.0" else (4, 6)
+    return [_joined(found, port) for found in global_addresses() if found.version in families]
+
+
+def _joined(address: ipaddress.IPv4Address | ipaddress.IPv6Address, port: str) -> str:
+    return f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
+
+
+def global_addresses() -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """Return this host's unicast IP addresses, excluding loopback and link-local ones."""
+    found = []
+    for entries in psutil.net_if_addrs().values():
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                address = ipaddress.ip_address(entry.address.partition("%")[0])
+                if not (address.is_loopback or address.is_link_local or address.is_multicast):
+                    found.append(address)
+    return found

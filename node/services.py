@@ -1,0 +1,44 @@
+"""Registry of the daemon's services, built at startup and used by the API handlers."""
+
+from dataclasses import dataclass
+
+from lxdnode.node.cluster.leave import ClusterLeave
+from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster.orphans import Orphans
+from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.history.history import History
+from lxdnode.node.images.auto_update import ImageUpdater
+from lxdnode.node.images.downloads import Downloads
+from lxdnode.node.images.images import Images
+from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.operations.event_forwarding import EventForwarder
+from lxdnode.node.operations.events import Events
+from lxdnode.node.server.configuration import Configuration
+from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.server.environment import HostInfo
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+
+
+@dataclass(frozen=True)
+class Services:
+    """All services of the daemon. `node` is the state that they share."""
+
+    node: Node
+    facts: HostInfo
+    events: Events
+    feeds: EventForwarder
+    history: History
+    configuration: Configuration
+    endpoints: Endpoints
+    images: Images
+    downloads: Downloads
+    updates: ImageUpdater
+    storage: Storage
+    networks: Networks
+    containers: ContainerManager
+    cluster: Membership
+    departure: ClusterLeave
+    recovery: Recovery
+    unknown: Orphans

@@ -1,0 +1,193 @@
+"""State shared by all daemon services: the database, keys, cluster peers and per-object locks."""
+
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+import trio
+
+from lxdnode.node.auth.trust import Authenticator, CandidLogins
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.members.db import find_member
+from lxdnode.node.members.members import Members
+from lxdnode.node.members.peers import Peers
+from lxdnode.node.operations.operations import Operations
+from lxdnode.node.settings.settings import Settings
+from lxdnode.node.store.applied_index import WatermarkWriter
+from lxdnode.node.store.retry_queue import RetryQueue
+from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.tls.keypair import KeyPair
+from lxdnode.raft.node import RaftNode
+
+_UUID = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+class Locks:
+    """In-process locks that serialize changes to an object on this host.
+
+    There is one lock per object ID. It is created on first use and dropped when no task holds or awaits it.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[str, trio.Lock] = {}
+        self._holders: dict[str, str] = {}
+        self._pins: list[tuple[str, str]] = []
+
+    @asynccontextmanager
+    async def hold(self, id: str, action: str) -> AsyncIterator[None]:
+        """Hold an object's lock for the duration of the block.
+
+        `action` names the action (e.g. `start`) for `holder`.
+        """
+        lock = self._locks.setdefault(id, trio.Lock())
+        try:
+            async with lock:
+                self._holders[id] = action
+                try:
+                    yield
+                finally:
+                    del self._holders[id]
+        finally:
+            if not lock.locked() and not lock.statistics().tasks_waiting:
+                self._locks.pop(id, None)
+
+    @contextmanager
+    def pin(self, id: str, action: str) -> Iterator[None]:
+        """Record that work reads an object's data without holding its lock. Several pins can exist at once."""
+        self._pins.append((id, action))
+        try:
+            yield
+        finally:
+            self._pins.remove((id, action))
+
+    def pinned_by(self, id: str) -> str | None:
+        """Return the name of the work that has pinned an object, or None."""
+        return next((action for pinned, action in self._pins if pinned == id), None)
+
+    @property
+    def is_any_object_held(self) -> bool:
+        """Whether any container or volume is locked. Their IDs are UUIDs, whereas other locks use names."""
+        return any(_UUID.fullmatch(id) for id in self._holders)
+
+    @property
+    def held(self) -> dict[str, str]:
+        """Map from each locked object ID to the action that holds its lock."""
+        return dict(self._holders)
+
+    def holder(self, id: str) -> str | None:
+        """Return the name of the action that holds an object's lock, or None."""
+        return self._holders.get(id)
+
+
+@dataclass
+class Node:
+    """State shared by all services of the daemon.
+
+    Attributes:
+        client_keypair: Key pair that this member presents as a TLS client.
+        server_keypair: Key pair that it presents as a TLS server. In a cluster, this is the cluster's key pair.
+        ready: Set once containers may be created and changed.
+        shutdown: Set when the host is shutting down.
+    """
+
+    directory: Path
+    store: Store
+    client_keypair: KeyPair
+    server_keypair: KeyPair
+    operations: Operations
+    locks: Locks = field(default_factory=Locks)
+    retry_queue: RetryQueue = field(default_factory=RetryQueue)
+    ready: trio.Event = field(default_factory=trio.Event)
+    shutdown: trio.Event = field(default_factory=trio.Event)
+
+    @property
+    def log(self) -> RaftNode:
+        """The current Raft node. It is replaced when this server joins a cluster."""
+        return self.store.log
+
+    @property
+    def member(self) -> int:
+        """This member's numeric ID."""
+        return self.store.member
+
+    @cached_property
+    def settings(self) -> Settings:
+        """The effective server configuration."""
+        return Settings(self.store)
+
+    @cached_property
+    def members(self) -> Members:
+        """Leadership and reachability of the cluster members."""
+        return Members(self.store, self.settings)
+
+    @cached_property
+    def trust(self) -> Authenticator:
+        """The authenticator for API clients."""
+        return Authenticator(self.store, self.settings, self.logins)
+
+    @cached_property
+    def ca_certificate(self) -> str | None:
+        """The PEM CA certificate for PKI mode, or None. It is read once at startup."""
+        paths = (self.directory / name for name in ("server.ca", "cluster.ca"))
+        return next((path.read_text() for path in paths if path.exists()), None)
+
+    @cached_property
+    def logins(self) -> CandidLogins:
+        """Candid authentication of API clients."""
+        return CandidLogins(self.store, self.settings)
+
+    @cached_property
+    def peers(self) -> Peers:
+        """Connections to the other cluster members."""
+        return Peers(self.directory, self.store)
+
+    @cached_property
+    def local_state(self) -> LocalState:
+        """Durable state of this host that is not replicated."""
+        return LocalState(self.directory / "notes", self.watermark.advance_blocking)
+
+    @cached_property
+    def watermark(self) -> WatermarkWriter:
+        """The applied-index watermark. Advance it before changing the host; local state writes do so automatically."""
+        return WatermarkWriter(self.directory, self.store)
+
+    def switch_raft_node(self, log: RaftNode, member: int) -> None:
+        """Switch to another Raft node, in which this server has the member ID `member`."""
+        self.store.log, self.store.member = log, member
+        found = find_member(self.store.view(), member)
+        self.operations.set_identity(member, found.incarnation if found else 0)
+
+    async def delete_records(self, func: Callable[[Tx], None], request: str) -> None:
+        """Commit a transaction that deletes the records of an object already removed from this host.
+
+        Raises:
+            Unavailable: There is no quorum. The transaction has been queued for retry.
+        """
+        await self.delete_records_in_batches([func], request)
+
+    async def delete_records_in_batches(self, funcs: Sequence[Callable[[Tx], None]], request: str) -> None:
+        """Commit a sequence of transactions that delete the records of objects already removed from this host.
+
+        Raises:
+            Unavailable: There is no quorum. All the transactions have been queued for retry, in order.
+        """
+
+        async def commit(requestor: str) -> None:
+            for func in funcs:
+                await self.store.transact(func, requestor=requestor, request=request)
+
+        await self.retry_queue.run_or_enqueue(commit, f"member:{self.member}")
+
+    async def wait_until_ready(self) -> None:
+        """Wait until startup has progressed far enough for containers to be created and changed.
+
+        Raises:
+            Unavailable: The daemon is not ready yet and there is no quorum.
+        """
+        if not self.ready.is_set():
+            self.store.check_quorum()
+            await self.ready.wait()

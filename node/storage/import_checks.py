@@ -1,0 +1,37 @@
+"""Validate container volumes whose contents come from a backup, another server or another member."""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import STATE, rootfs_of
+
+Fill = Callable[[Path], Awaitable[None]]
+"""Callable that writes a volume's contents to the given path."""
+CheckpointValidator = Callable[[Path], Awaitable[None]]
+"""Callable that validates the CRIU checkpoint of an imported volume, raising DriverError or NodeError to reject it."""
+
+
+async def trust_checkpoint(state: Path) -> None:
+    """Accept any checkpoint. This is the validator for volumes sent by a cluster member, which is trusted."""
+
+
+async def populate_volume(path: Path, fill: Fill, validate_checkpoint: CheckpointValidator | None = None) -> None:
+    """Populate a volume from an external source, validate it and sync it.
+
+    Args:
+        path: Mount point of the volume.
+        fill: Writes the contents.
+        validate_checkpoint: Validates the CRIU checkpoint. If None, the checkpoint is deleted, because restoring an
+            untrusted one grants root on the host.
+
+    Raises:
+        DriverError: rootfs is missing or is not a real directory.
+    """
+    await fill(path)
+    rootfs_of(path)
+    if validate_checkpoint is None:
+        await fsutil.remove(path / STATE)
+    else:
+        await validate_checkpoint(path / STATE)
+    await fsutil.sync(path)

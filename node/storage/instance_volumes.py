@@ -1,0 +1,349 @@
+"""Manage the container root volumes and image volumes in this member's storage pools."""
+
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from pathlib import Path
+
+from lxdnode.drivers.images.unpack import unpack
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.base import POOLS as POOLS_FOLDER
+from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.images.images import Images
+from lxdnode.node.images.records import IMAGES
+from lxdnode.node.instances.records import Container
+from lxdnode.node.members.db import name_of
+from lxdnode.node.migration.messages import Subvolume
+from lxdnode.node.migration.session import Sink
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
+from lxdnode.node.storage.optimized_transfer import OptimizedTransfer, TransferSpec
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, to_driver_volume
+from lxdnode.node.storage.rename_recovery import recover_volume_rename
+from lxdnode.node.storage.shared_pools import SharedPools
+from lxdnode.node.storage.snapshots import SnapshotVolumes, container_volumes
+from lxdnode.node.storage.usage_monitor import UsageMonitor
+from lxdnode.node.storage.volume_copies import VolumeCopies
+from lxdnode.node.storage.volume_migrations import VolumeMigrations
+from lxdnode.node.storage.volumes import Volumes
+from lxdnode.node.store.tables import Tx, View
+
+
+class ImageVolumes:
+    """Image volumes: images that are unpacked once per pool and then cloned, if the driver supports it.
+
+    An image volume is deleted with its image. Methods raise DriverError or NodeError.
+    """
+
+    def __init__(self, node: Node, pools: Pools, images: Images, volumes: Volumes) -> None:
+        self._node = node
+        self._pools = pools
+        self._images = images
+        self._volumes = volumes
+
+    async def content(self, fingerprint: str) -> ImageContent:
+        """Return the means to unpack an image, first fetching it from another member if necessary."""
+        files = await self._images.ensure_local(fingerprint)
+        return ImageContent(fingerprint, partial(unpack, files.image, rootfs=files.rootfs))
+
+    async def ensure(self, pool: str, fingerprint: str) -> Volume:
+        """Return an image's volume in a pool, creating it if necessary. Concurrent callers share one creation."""
+        pool_id, _record = self._node.store.view().get_by_name(POOLS, pool)
+        async with self._node.locks.hold(f"image:{fingerprint}:{pool}", "unpack"):
+            id = volumes_db.ids_by_member(self._node.store.view(), pool_id, fingerprint, "image").get(self._node.member)
+            if id and not await self._volumes.exists(pool, fingerprint):  # It was deleted manually.
+                await self._volumes.delete(pool, id, self._requestor)
+                id = None
+            if id is None:
+                await self._volumes.unpack(pool, await self.content(fingerprint), self._requestor)
+        return Volume(Kind.IMAGE, fingerprint)
+
+    def reconciler(self) -> Reconciler:
+        """Return a reconciler that deletes this member's volumes of deleted images."""
+        return Reconciler(IMAGES.name, self._fingerprints, self.reconcile)
+
+    def _fingerprints(self) -> Iterable[str]:
+        view = self._node.store.view()
+        found = (volume for pool_id, _pool in view.all(POOLS) for _id, volume in volumes_db.all_volumes(view, pool_id))
+        return {volume.name for volume in found if volume.kind == "image"}
+
+    async def reconcile(self, fingerprint: str) -> None:
+        """Delete this member's volumes of an image, if the image has been deleted."""
+        view = self._node.store.view()
+        image = view.get(IMAGES, fingerprint)
+        if image is not None and image.phase == "created":
+            return
+        for pool_id, pool in view.all(POOLS):
+            if id := volumes_db.ids_by_member(view, pool_id, fingerprint, "image").get(self._node.member):
+                async with self._pools.mount_lock(pool.name):
+                    await self._volumes.delete(pool.name, id, self._requestor)
+
+    @property
+    def _requestor(self) -> str:
+        return f"member:{self._node.member}"
+
+
+class Storage(Pools):
+    """Entry point to storage on this member: the pools, inherited from `Pools`, and the volumes in them.
+
+    Methods raise DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, images: Images) -> None:
+        super().__init__(node)
+        self.volumes = Volumes(node, self)
+        self.copies = VolumeCopies(node, self, self.volumes)
+        self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
+        self.usage_monitor = UsageMonitor(self.mounted_drivers)
+        self.shared = SharedPools(node, self)
+        self._image_volumes = ImageVolumes(node, self, images, self.volumes)
+        self.snapshots = SnapshotVolumes(node, self)
+        self.streams = OptimizedTransfer(node, self)
+
+    async def ensure_on_host(self, record: Pool) -> dict[str, str]:
+        config = await super().ensure_on_host(record)
+        await self.shared.activate_volumes(record)
+        return config
+
+    def reconcilers(self) -> list[Reconciler]:
+        """Return the reconcilers for pools and volumes."""
+        of_volumes = (
+            self.volumes.reconciler(),
+            self._image_volumes.reconciler(),
+            *self.streams.move_cache.reconcilers(),
+        )
+        return [*super().reconcilers(), *of_volumes]
+
+    def custom_volumes(self, view: View, number: int) -> list[str]:
+        """Return the sorted names of a member's custom volumes."""
+        volumes = (volume for pool_id, _pool in view.all(POOLS) for _id, volume in view.all(VOLUMES, pool_id))
+        return sorted(volume.name for volume in volumes if volume.member == number and volume.kind == "custom")
+
+    def check_removable(self, view: View, number: int) -> None:
+        """Raise NodeError if a member still has custom volumes, which would be lost by removing it."""
+        if names := self.custom_volumes(view, number):
+            raise NodeError(f"node still has the following custom volumes: {', '.join(names)}")
+
+    def remove_member(self, tx: Tx, number: int) -> None:
+        """Delete a removed member's per-member pool state and its volume records."""
+        super().remove_member(tx, number)
+        self.delete_volume_records(tx, number)
+
+    def delete_volume_records(self, tx: Tx, number: int) -> None:
+        """Delete the records of a member's volumes, leaving the data in place."""
+        for pool_id, _pool in list(tx.all(POOLS)):
+            for id, volume in list(tx.all(VOLUMES, pool_id)):
+                if volume.member == number:
+                    volumes_db.delete_records(tx, pool_id, id)
+
+    async def local_orphans(self, view: View) -> list[tuple[str, Volume]]:
+        """Return (pool name, volume) for each orphaned volume on this host, meaning one without a database record.
+
+        A missing record is never a reason to delete data.
+        """
+        found: list[tuple[str, Volume]] = []
+        for pool_id, pool in _live_pools(view):
+            if pool.member_state(self._node.member).state != "created":
+                continue
+            there = await self.driver_of(pool).list_local_volumes()
+            # Also count volumes that were created during the scan.
+            mine = self._recorded_volumes(view, pool_id, pool) | self._recorded_volumes(
+                self._node.store.view(), pool_id, pool
+            )
+            found += [(pool.name, volume) for volume in there if volume not in mine]
+        return found
+
+    async def check_no_orphans(self, pool: str) -> None:
+        """Check that a pool has no orphaned volumes before it is deleted.
+
+        Members that do not respond are skipped and keep their data on disk. Shared pools are skipped because their
+        driver preserves orphaned volumes.
+
+        Raises:
+            Invalid: A member has volumes in the pool with no database record.
+        """
+        view, me = self._node.store.view(), self._node.member
+        if view.find(KIND, pool) is None or self.shared.is_shared(pool):
+            return
+        for number in sorted(self._node.members.reachable() | {me}):
+            paths = await self.orphan_paths(view) if number == me else await self._orphan_paths_of(number)
+            if found := [path for path in paths if f"/{POOLS_FOLDER}/{pool}/" in path]:
+                raise Invalid(
+                    f'storage pool "{pool}" has volumes with no database record on {name_of(view, number)}: '
+                    f'{", ".join(found)}. Run "lxd-node adopt" or "lxd-node forget" there'
+                )
+
+    async def _orphan_paths_of(self, number: int) -> list[str]:
+        with suppress(NodeError):
+            answer = await self._node.peers.query(number, "/internal/cluster/status")
+            return list(answer.metadata()["unknown"])
+        return []
+
+    async def all_orphans(self, view: View) -> list[tuple[str, Volume]]:
+        """Return the orphaned volumes on this host, plus those in shared pools that are not active on any member."""
+        found = await self.local_orphans(view)
+        for pool_id, pool in _live_pools(view):
+            known = self._recorded_volumes(view, pool_id, pool) | {
+                volume for name, volume in found if name == pool.name
+            }
+            found += [(pool.name, volume) for volume in await self.shared.volumes(pool) if volume not in known]
+        return found
+
+    def _recorded_volumes(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
+        """Return the volumes of a pool on this host that have database records. For a shared pool, those of all
+        members.
+        """
+        is_shared, me = self.shared.is_shared(pool.name), self._node.member
+        known = {
+            to_driver_volume(one) for one in volumes_db.root_volumes(view, pool.name) if is_shared or one.member == me
+        }
+        for id, volume in view.all(VOLUMES, pool_id):
+            if is_shared or volume.member == me:
+                known.update(volumes_db.with_snapshots(view, id, volume))
+        return known
+
+    async def orphan_paths(self, view: View) -> list[str]:
+        """Return the paths of the orphaned volumes on this host."""
+        return [str(self.driver(pool).path(volume)) for pool, volume in await self.local_orphans(view)]
+
+    def unmounted(self, view: View) -> list[str]:
+        """Return a description of each pool on this member that is not mounted and so cannot be scanned."""
+        mine = (pool for _id, pool in view.all(POOLS) if pool.member_state(self._node.member).state == "created")
+        return [f"storage pool {pool.name}, not mounted" for pool in mine if not self.driver_of(pool).is_mounted]
+
+    # Container root volumes. `size` is the future quota, which some drivers need at creation.
+
+    async def create_container(self, pool: str, name: str, *, image: str | None = None, size: str = "") -> Path:
+        """Create a container's root volume, empty or from the image with the given full fingerprint, and return its
+        path.
+        """
+        driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
+        async with Rollback() as undo:
+            if image is not None and driver.capabilities.optimized_images:
+                path = await driver.copy_volume(await self._image_volumes.ensure(pool, image), volume)
+            else:
+                content = await self._image_volumes.content(image) if image is not None else None
+                path = await driver.create_volume(volume, image=content)
+            undo.add(f"delete {volume}", driver.delete_volume, volume)
+            self.link(name, path)
+        return path
+
+    async def copy_container(
+        self,
+        pool: str,
+        name: str,
+        source: Container,
+        snapshots: Sequence[str],
+        size: str,
+        freeze: Freezer | None = None,
+    ) -> None:
+        """Create the volumes of a container and its snapshots by copying those of another local container.
+
+        Args:
+            freeze: Freezes the source container if it is running.
+        """
+        sources, targets = container_volumes(source.name, snapshots), container_volumes(name, snapshots, size)
+        await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), still=freeze)
+        self._link_all(pool, name)
+
+    async def fill_container(
+        self, pool: str, name: str, fill: Fill, size: str = "", validate_checkpoint: CheckpointValidator | None = None
+    ) -> None:
+        """Create a container's root volume, populate it by calling `fill` with its path, and validate the contents."""
+        driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
+        async with Rollback() as undo:
+            path = await driver.create_volume(volume)
+            undo.add(f"delete {volume}", driver.delete_volume, volume)
+            async with driver.mounted(volume):
+                await populate_volume(path, fill, validate_checkpoint)
+            self.link(name, path)
+
+    async def unpack_container(
+        self,
+        pool: str,
+        name: str,
+        tarball: Path,
+        backend: str,
+        snapshots: Sequence[str],
+        inner: Sequence[Subvolume],
+        size: str = "",
+    ) -> None:
+        """Create the volumes of a container and its snapshots from the send streams in an optimized backup."""
+        await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
+        self._link_all(pool, name)
+
+    async def receive_from_member(self, transfer: TransferSpec, chunks: AsyncIterator[bytes], size: str = "") -> None:
+        """Create the volumes of a container and its snapshots from the send streams of another cluster member."""
+        await self.streams.receive_from_member(transfer, chunks, size)
+        self._link_all(transfer.pool, transfer.name)
+
+    async def receive_from_server(
+        self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str = ""
+    ) -> None:
+        """Create the volumes of a container and its snapshots from the send streams of another server."""
+        await self.streams.receive_from_server(pool, name, sink, checkpoint_validators, size)
+        self._link_all(pool, name)
+
+    def _link_all(self, pool: str, name: str) -> None:
+        self.link(name, self.container_path(pool, name))
+        self.snapshots.link(pool, name)
+
+    async def recover(self) -> None:
+        """Clean up optimized transfers and volume operations that a daemon crash interrupted."""
+        await self.streams.recover()
+        await self.volumes.recover()
+
+    async def delete_container(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+        """Delete the volumes of a container and the named snapshots, ignoring any that do not exist."""
+        await self.driver(pool).delete_volumes(container_volumes(name, snapshots))
+        self.snapshots.link(pool, name)
+        self.unlink(name)
+
+    async def rename_container(self, pool: str, name: str, new: str) -> None:
+        """Rename a container's root volume and update its symlink. Safe to repeat if the volume is already renamed."""
+        driver = self.driver(pool)
+        if await driver.has_volume(Volume(Kind.CONTAINER, name)):
+            await driver.rename_volume(Volume(Kind.CONTAINER, name), new)
+        self.unlink(name)
+        self.link(new, driver.path(Volume(Kind.CONTAINER, new)))
+
+    async def recover_rename(self, pool: str, wrong: str, right: str, snapshots: Iterable[str]) -> None:
+        """Complete or revert an interrupted rename, so that a container's volumes have the name `right`."""
+        await recover_volume_rename(self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, wrong))
+        self.unlink(wrong)
+        self.link(right, self.container_path(pool, right))
+        for snapshot in snapshots:
+            await self.snapshots.recover_rename(pool, (wrong, snapshot), (right, snapshot))
+
+    async def usage(self, container: Container) -> int | None:
+        """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""
+        return await self.driver(container.pool).usage(Volume(Kind.CONTAINER, container.name, container.volume))
+
+    def container_path(self, pool: str, name: str) -> Path:
+        """Return the path of a container's root volume."""
+        return self.driver(pool).path(Volume(Kind.CONTAINER, name))
+
+    def mounted(self, pool: str, name: str) -> AbstractAsyncContextManager[Path]:
+        """Mount the volume of a container or a `CONTAINER/SNAPSHOT` for the duration of a block, yielding its path."""
+        return self.driver(pool).mounted(Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name))
+
+    def root(self, pool: str, name: str) -> Path:
+        """Return the path of a container's rootfs.
+
+        Raises:
+            DriverError: The rootfs is not a real directory.
+        """
+        return rootfs_of(self.container_path(pool, name))
+
+    async def make_ready(self, pool: str, name: str) -> None:
+        """Activate a container's root volume before a start, if it is not already active."""
+        await self.driver(pool).activate(Volume(Kind.CONTAINER, name))
+
+
+def _live_pools(view: View) -> list[tuple[str, Pool]]:
+    """Return the pools that are not being deleted. The name of a pool being deleted may already have been reused."""
+    return [(id, pool) for id, pool in view.all(POOLS) if pool.phase != "deleting"]

@@ -1,0 +1,161 @@
+"""Validation and transaction functions for storage pool records."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from lxdnode.drivers.config import InvalidKey, is_false, parse_size, without_empty
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import keys, registry
+from lxdnode.drivers.storage.base import FILES
+from lxdnode.node.cluster_resources import db as definition_db
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError
+from lxdnode.node.members.db import is_clustered
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import KIND, NOUN, POOLS, VOLUMES, Pool
+from lxdnode.node.store.tables import Tx, View
+
+
+def check(pool: Pool) -> None:
+    """Validate a new pool's name, driver and configuration, with LXD's messages and status codes.
+
+    Raises:
+        Invalid: The name is missing or invalid, or the driver is missing.
+        NodeError: The driver or a configuration key is invalid.
+    """
+    if not pool.name:
+        raise Invalid("No name provided")
+    if "/" in pool.name or pool.name in (".", ".."):
+        raise Invalid("Storage pool names may not contain slashes")
+    if not pool.driver:
+        raise Invalid("No driver provided")
+    try:
+        registry.find(pool.driver)
+        keys.check_pool(pool.driver, pool.config)
+    except (InvalidKey, DriverError) as error:
+        raise NodeError(str(error)) from None
+
+
+def define(tx: Tx, pool: Pool, member: int) -> None:
+    """Define a pending pool on one member with its member-specific configuration, as `--target` does."""
+    check(pool)
+    id = tx.find(KIND, pool.name)
+    known = tx.get(POOLS, id) if id else None
+    if known is not None and known.driver != pool.driver:
+        raise NodeError("pool already exists with a different driver")
+    definition_db.define(NOUN, tx, msgspec.structs.replace(pool, config={}), member, pool.config)
+
+
+def begin(tx: Tx, pool: Pool, me: int) -> str:
+    """Begin creating a pool on all members, and return its ID."""
+    check(pool)
+    try:
+        return definition_db.begin(NOUN, tx, pool, me)
+    except (Invalid, AlreadyExists) as error:
+        # LXD returns status 500 for a pool name that is already in use.
+        raise NodeError(str(error)) from None
+
+
+def visible_config(view: View, pool: Pool, me: int, target: int | None) -> dict[str, str]:
+    """Return a pool's configuration as shown to clients.
+
+    Member-specific keys are included only if `target` is given or the server is not clustered.
+    """
+    if target is not None:
+        return pool.config_for(target)
+    return dict(pool.config) if is_clustered(view) else pool.config_for(me)
+
+
+def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: int, target: int | None = None) -> bool:
+    """Replace a pool's description and configuration, and return whether members must apply the change.
+
+    `config` has the form that `visible_config` returns.
+
+    Raises:
+        Invalid: A key is invalid.
+        NodeError: A key cannot be changed.
+    """
+    pool = tx.get(POOLS, id)
+    if pool is None:
+        raise NodeError("The storage pool was deleted during the update")
+    old, new = visible_config(tx, pool, me, target), without_empty(config)
+    member = target if is_clustered(tx) else me
+    member_config = NOUN.keys.member_keys(new)
+    shared = {key: value for key, value in new.items() if key not in member_config}
+    if member is None and (given := NOUN.keys.member_keys(config)):
+        raise Invalid(f"node-specific config key {min(given)} can't be changed without --target")
+    if is_clustered(tx) and member is not None and shared != without_empty(pool.config):
+        raise Invalid("Only node-specific config keys can be changed with a target")
+    changed = {key for key in old.keys() | new.keys() if old.get(key, "") != new.get(key, "")}
+    _check_change(pool, old, {key: new.get(key, "") for key in changed})
+    needs_apply = any(not key.startswith("user.") for key in changed)
+    definition_db.update(NOUN, tx, id, description, shared, needs_apply)
+    if member is not None:
+        definition_db.set_member_config(NOUN, tx, id, member, _with_renamed_source(member_config, old))
+    return needs_apply
+
+
+def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]) -> None:
+    try:
+        keys.check_pool(pool.driver, without_empty(changed))
+    except InvalidKey as error:
+        raise Invalid(str(error)) from None
+    if fixed := keys.immutable_pool_keys(pool.driver, changed):
+        raise NodeError(f'The [{" ".join(fixed)}] properties cannot be changed for "{pool.driver}" storage pools')
+    if "lvm.thinpool_name" in changed and is_false(old.get("lvm.use_thinpool")):
+        words = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'
+        raise NodeError(f'The LVM storage pool "{pool.name}" {words}')
+    if "size" in changed:
+        if not old.get("source", "").endswith(f"/{FILES}/{pool.name}.img"):
+            raise Invalid(
+                f'Cannot resize storage pool "{pool.name}": it is not loop-backed. Grow the underlying device or '
+                "file system instead"
+            )
+        if parse_size(changed["size"]) < parse_size(old.get("size", "")):
+            raise Invalid(f'Storage pool "{pool.name}" cannot shrink: give a size above {old["size"]}')
+        if pool.driver == "btrfs" and parse_size(changed["size"]) < 256 << 20:
+            raise Invalid(
+                f'Cannot resize storage pool "{pool.name}": the kernel requires a btrfs size of at least 256MiB'
+            )
+
+
+def _with_renamed_source(own: dict[str, str], old: Mapping[str, str]) -> dict[str, str]:
+    """Return an LVM pool's member keys with `source` following a renamed volume group, if it named that group."""
+    name = own.get("lvm.vg_name")
+    return own | {"source": name} if name and old.get("source") == old.get("lvm.vg_name") else own
+
+
+def remove(tx: Tx, name: str) -> str:
+    """Mark an unused pool for deletion on all members, delete its image volume records, and return its ID.
+
+    Raises:
+        Invalid: Volumes, containers or profiles still use the pool.
+    """
+    id, _pool = tx.get_by_name(POOLS, name)
+    volumes = list(tx.all(VOLUMES, id))
+    if any(volume.kind == "custom" for _id, volume in volumes) or tx.users(POOLS.reference(id)):
+        raise Invalid(f'storage pool "{name}" has volumes attached to it')
+    if using := profiles_using(tx, name):
+        raise Invalid("\n".join([f'Storage pool "{name}" has profiles using it:', *using]))
+    for volume_id, _volume in volumes:
+        volumes_db.delete_records(tx, id, volume_id)
+    definition_db.mark_deleting(NOUN, tx, id)
+    return id
+
+
+def profiles_using(view: View, pool: str) -> list[str]:
+    """Return the sorted names of the profiles that have a disk device on a pool."""
+    return sorted(
+        profile.name
+        for _id, profile in view.all(PROFILES)
+        if any(disk.get("type") == "disk" and disk.get("pool") == pool for disk in profile.devices.values())
+    )
+
+
+def with_defaults(pool: Pool) -> Pool:
+    """Return a new pool with its requested `source` saved as `volatile.initial_source`."""
+    if not pool.config.get("source"):
+        return pool
+    config = {**pool.config, "volatile.initial_source": pool.config["source"]}
+    return msgspec.structs.replace(pool, config=config)

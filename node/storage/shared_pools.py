@@ -1,0 +1,232 @@
+"""Storage pools that all cluster members share, such as Ceph.
+
+One member creates and deletes the backing store. Each member activates only the volumes that the database assigns to
+it, and the driver ensures that no other member has them active.
+"""
+
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.base import Driver, Kind
+from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node.errors import NodeError
+from lxdnode.node.members.db import is_clustered
+from lxdnode.node.state import Node
+from lxdnode.node.storage import pools_db, volumes_db
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool, to_driver_volume
+from lxdnode.node.storage.volume_snapshots import check_no_pending_shift, is_being_restored
+
+logger = structlog.get_logger(__name__)
+_BACKING_STORE_KEY = "ceph.osd.pool_name"
+"""Configuration key that names a shared pool's backing store."""
+_MAX_CONCURRENT_ACTIVATIONS = 8
+"""Number of volumes activated concurrently. Each activation spends most of its time waiting."""
+
+
+class SharedPools:
+    """Operations on shared storage pools. Methods skip local pools, and raise DriverError or NodeError."""
+
+    def __init__(self, node: Node, pools: Pools) -> None:
+        self._node = node
+        self._pools = pools
+
+    def is_shared(self, pool: str) -> bool:
+        """Return whether the named pool is shared between members."""
+        _id, record = self._node.store.view().get_by_name(POOLS, pool)
+        return find(record.driver).is_shared
+
+    @asynccontextmanager
+    async def creating(self, pool: Pool) -> AsyncIterator[Pool]:
+        """Create a shared pool's backing store, and yield the pool with the configuration that the driver chose.
+
+        The block must write the pool record. If the block fails and no such pool exists, the backing store is deleted.
+        """
+        pools_db.check(pool)
+        if not find(pool.driver).is_shared:
+            yield pool
+            return
+        view, me = self._node.store.view(), self._node.member
+        defined = view.get(POOLS, view.find(KIND, pool.name) or "")
+        own = defined.member_state(me).config if defined else {}
+        driver = find(pool.driver)(self._node.directory, pool.name, own | pool.config)
+        self._node.store.dry_run(lambda tx: pools_db.begin(tx, pool, me))
+        async with Rollback() as undo:
+            config = await driver.create()
+            undo.add(f"delete the backing store of pool {pool.name}", self._delete_if_unused, pool, config)
+            left = NOUN.keys.member_keys(config) if is_clustered(view) else {}
+            yield msgspec.structs.replace(pool, config={key: config[key] for key in config.keys() - left.keys()})
+
+    async def _delete_if_unused(self, pool: Pool, config: dict[str, str]) -> None:
+        """Delete the backing store of a pool whose creation failed.
+
+        Without quorum it is kept, because the creation may still commit. A repeated request reuses it.
+        """
+        if await self._is_unused(pool.name, config):
+            await find(pool.driver)(self._node.directory, pool.name, config).delete()
+
+    async def remove(self, pool: Pool) -> None:
+        """Delete a shared pool's backing store after all members have released the pool.
+
+        It is kept if another pool now has the same name or backing store. A partitioned member can learn late that its
+        deletion was committed.
+        """
+        if find(pool.driver).is_shared and await self._is_unused(pool.name, pool.config):
+            await self._pools.driver_of(pool).delete()
+
+    async def _is_unused(self, name: str, config: Mapping[str, str]) -> bool:
+        """Return whether the cluster confirms that no pool has this name or uses the same backing store."""
+        if await self._node.store.barrier() is not None:
+            logger.warning(
+                "keeping the backing store of a storage pool: cannot confirm with the cluster that it is unused",
+                pool=name,
+            )
+            return False
+        pools = (pool for _id, pool in self._node.store.view().all(POOLS) if pool.phase != "deleting")
+        return not any(
+            pool.name == name or pool.config.get(_BACKING_STORE_KEY) == config.get(_BACKING_STORE_KEY, name)
+            for pool in pools
+        )
+
+    async def activate_volumes(self, pool: Pool) -> None:
+        """Activate this member's volumes in a shared pool. A failure of one volume does not affect the others."""
+        driver, limiter = self._pools.driver_of(pool), trio.CapacityLimiter(_MAX_CONCURRENT_ACTIVATIONS)
+        if driver.is_shared:
+            async with self._pools.mount_lock(pool.name), trio.open_nursery() as nursery:
+                for volume in volumes_db.member_volumes(self._node.store.view(), pool.name, self._node.member):
+                    nursery.start_soon(_make_ready, driver, volume, limiter)
+
+    async def acquire_custom_volumes(self, disks: Iterable[Mapping[str, str]]) -> None:
+        """Take over the shared custom volumes that the given disk devices refer to.
+
+        The current owner is asked to release them, unless it is offline.
+
+        Raises:
+            NodeError: The owner is still using a volume.
+            DriverError: A volume cannot be activated here.
+        """
+        for disk in disks:
+            if disk.get("type") == "disk" and disk.get("source") and disk.get("pool") and self.is_shared(disk["pool"]):
+                view = self._node.store.view()
+                pool_id, _pool = view.get_by_name(POOLS, disk["pool"])
+                found = volumes_db.ids_by_member(view, pool_id, disk["source"].removeprefix("custom/"))
+                for owner, id in found.items():
+                    if owner != self._node.member:
+                        await self._acquire(pool_id, owner, id)
+                    else:
+                        await self._reactivate(id)
+
+    async def _reactivate(self, id: str) -> None:
+        """Reactivate a volume that was released for another member that never took it over, perhaps due to a crash."""
+        pool, volume = volumes_db.locate(self._node.store.view(), id)
+        driver = self._pools.driver(pool)
+        if driver.path(to_driver_volume(volume)).exists():
+            return
+        async with self._node.locks.hold(id, "move"):
+            view = self._node.store.view()
+            _pool, volume = volumes_db.locate_on_member(view, id, self._node.member)
+            # The volume goes last: its path marks completion.
+            for one in reversed(volumes_db.with_snapshots(view, id, volume)):
+                await driver.activate(one)
+
+    async def _acquire(self, pool_id: str, owner: int, id: str) -> None:
+        async with self._node.locks.hold(id, "move"):
+            if owner in self._node.members.reachable():
+                answer = await self._node.peers.request(owner, "POST", f"/internal/volumes/{id}/release")
+                answer.metadata()
+            pool, volume = volumes_db.locate(self._node.store.view(), id)
+            driver = self._pools.driver(pool)
+            async with Rollback() as undo:
+                for one in volumes_db.with_snapshots(self._node.store.view(), id, volume):
+                    undo.add(f"release {one}", driver.release, one)
+                    await driver.activate(one)
+                await self._node.store.transact(
+                    lambda tx: volumes_db.change_member(tx, pool_id, id, self._node.member),
+                    requestor=f"member:{self._node.member}",
+                    request=f"move volume {volume.name}",
+                    undo=undo,
+                )
+
+    async def release_custom_volume(self, id: str) -> None:
+        """Deactivate a shared custom volume so that another member can take it over.
+
+        Raises:
+            NodeError: The volume is in use.
+        """
+        async with self._node.locks.hold(id, "move"):
+            pool, volume = volumes_db.locate(self._node.store.view(), id)
+            if is_being_restored(self._node.local_state, id):
+                raise NodeError(
+                    f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
+                )
+            check_no_pending_shift(self._node.local_state, id, volume)
+            driver = self._pools.driver(pool)
+            async with Rollback() as undo:
+                try:
+                    for one in volumes_db.with_snapshots(self._node.store.view(), id, volume):
+                        undo.add(f"mount {one} again", driver.activate, one)
+                        await driver.release(one)
+                except DriverError as error:
+                    raise NodeError(
+                        f'Storage volume "{volume.name}" is in use on another member: stop the containers that use it '
+                        f"there ({error})"
+                    ) from error
+
+    async def volumes(self, pool: Pool) -> list[HostVolume]:
+        """Return all volumes in a shared pool except image volumes, or an empty list if they cannot be listed."""
+        driver = self._pools.driver_of(pool)
+        if not driver.is_shared or not driver.is_mounted:
+            return []
+        try:
+            return sorted(await driver.volumes(), key=lambda volume: volume.path)
+        except DriverError as error:
+            logger.warning("failed to list the volumes of a storage pool", pool=pool.name, error=str(error))
+            return []
+
+    def active_containers(self) -> list[tuple[str, str]]:
+        """Return (pool, name) for each container whose shared volume is active here, regardless of its
+        recorded owner.
+        """
+        found = (pool for _id, pool in self._node.store.view().all(POOLS) if find(pool.driver).is_shared)
+        directories = ((pool.name, self._pools.driver_of(pool).path(HostVolume(Kind.CONTAINER, ""))) for pool in found)
+        return [
+            (pool, path.name) for pool, directory in directories if directory.is_dir() for path in directory.iterdir()
+        ]
+
+    def snapshots(self, pool: str, name: str) -> list[str]:
+        """Return the names of a container's shared snapshot volumes that have a mount point on this host."""
+        directory = self._pools.driver(pool).path(HostVolume(Kind.SNAPSHOT, name))
+        return [path.name for path in directory.iterdir()] if directory.is_dir() else []
+
+    async def is_taken_over(self, pool: str, name: str) -> bool:
+        """Return whether another host has taken over a container's shared volume."""
+        return await self._pools.driver(pool).is_taken_over(HostVolume(Kind.CONTAINER, name))
+
+    async def acquire(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+        """Activate the volumes of a container and its snapshots on this host. No other member may have them active."""
+        for volume in _volumes(name, snapshots):
+            await self._pools.driver(pool).activate(volume)
+
+    async def release(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+        """Deactivate the volumes of a container and its snapshots on this host."""
+        for volume in _volumes(name, snapshots):
+            await self._pools.driver(pool).release(volume)
+
+
+def _volumes(name: str, snapshots: Iterable[str]) -> list[HostVolume]:
+    return [HostVolume(Kind.CONTAINER, name), *(HostVolume(Kind.SNAPSHOT, f"{name}/{one}") for one in snapshots)]
+
+
+async def _make_ready(driver: Driver, volume: HostVolume, limiter: trio.CapacityLimiter) -> None:
+    async with limiter:
+        try:
+            await driver.activate(volume)
+        except DriverError as error:
+            logger.error("failed to activate volume", pool=driver.pool, volume=volume.name, error=str(error))

@@ -1,0 +1,68 @@
+"""Warn about nearly full storage pools on this member, in the log and in `lxd-node cluster status`.
+
+Each threshold crossing is logged once. The same periodic check lets each driver maintain its volume limits.
+"""
+
+from collections.abc import Callable, Iterable
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Driver
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+_WARN_THRESHOLD, _CLEAR_THRESHOLD = 0.9, 0.85
+"""Usage fractions at which a warning starts and ends. The gap keeps a pool near the threshold from flooding the log."""
+_POLL_INTERVAL = 60.0
+"""Seconds between checks. There is no notification when a pool fills up."""
+
+
+class UsageMonitor:
+    """Monitors storage pool usage.
+
+    Args:
+        pools: Returns the drivers of the pools in use.
+    """
+
+    def __init__(self, pools: Callable[[], Iterable[Driver]]) -> None:
+        self._pools = pools
+        self._warnings: dict[str, dict[str, str]] = {}
+        """Active warnings by pool name and by the resource that is running out."""
+
+    def warnings(self) -> list[str]:
+        """Return the warning messages from the last check."""
+        return [message for pool in self._pools() for message in self._warnings.get(pool.pool, {}).values()]
+
+    async def watch(self, ready: trio.Event, _log: RaftNode) -> None:
+        """Check the pools periodically once `ready` is set, until cancelled."""
+        await ready.wait()
+        while True:
+            await self.check()
+            await trio.sleep(_POLL_INTERVAL)
+
+    async def check(self) -> None:
+        """Check the usage of each pool once."""
+        self._warnings = {pool.pool: await self._check_pool(pool) for pool in self._pools()}
+
+    async def _check_pool(self, pool: Driver) -> dict[str, str]:
+        known, found = self._warnings.get(pool.pool, {}), {}
+        try:
+            gauges = await pool.gauges() + await pool.backing_file_gauges()
+            if message := await pool.describe_failure():
+                found["breakdown"] = message
+            else:
+                await pool.reenable_quotas()
+        # The pool was just deleted, or Ceph is unreachable. Its users get their own errors.
+        except (DriverError, OSError) as error:
+            logger.info("failed to read storage pool usage", pool=pool.pool, error=str(error))
+            return known
+        for gauge in gauges:
+            if gauge.fraction >= (_CLEAR_THRESHOLD if gauge.resource in known else _WARN_THRESHOLD):
+                found[gauge.resource] = gauge.warning(pool.pool)
+        for what in found.keys() - known.keys():
+            logger.warning(found[what], pool=pool.pool)
+        if known and not found:
+            logger.warning("storage pool has enough free space again", pool=pool.pool)
+        return found

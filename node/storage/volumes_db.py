@@ -1,0 +1,420 @@
+"""Queries, validation and transaction functions for custom volume and image volume records."""
+
+import re
+import uuid
+from collections.abc import Iterator, Mapping
+from urllib.parse import quote
+
+import msgspec
+
+from lxdnode.drivers.config import InvalidKey, without_empty
+from lxdnode.drivers.storage import block, keys, registry
+from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.images import db as image_db
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
+from lxdnode.node.instances.records import KIND as CONTAINER
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage import name_reservations
+from lxdnode.node.storage.records import (
+    KIND,
+    POOLS,
+    VOLUME_SNAPSHOTS,
+    VOLUMES,
+    ContentType,
+    Pool,
+    Volume,
+    VolumeKind,
+    name_index,
+    to_driver_snapshot,
+    to_driver_volume,
+)
+from lxdnode.node.store.tables import Tx, View
+
+
+def check_type(kind: str) -> VolumeKind:
+    """Return the volume type from a request, or raise Invalid if it is unknown."""
+    try:
+        found: VolumeKind = msgspec.convert(kind, VolumeKind)
+    except msgspec.ValidationError:
+        raise Invalid("invalid storage volume type name") from None
+    return found
+
+
+def check_content_type(kind: str) -> ContentType:
+    """Return the content type from a request, defaulting to `filesystem`, or raise Invalid if it is unknown."""
+    try:
+        found: ContentType = msgspec.convert(kind or "filesystem", ContentType)
+    except msgspec.ValidationError:
+        raise Invalid(f'Invalid volume content type name "{kind}": use filesystem or block') from None
+    return found
+
+
+def check_new(kind: str, name: str) -> None:
+    """Raise Invalid unless a type and name are acceptable for a new custom volume."""
+    if not name:
+        raise Invalid("No name provided")
+    if "/" in name or name in (".", ".."):
+        raise Invalid("Storage volume names may not contain slashes")
+    if re.fullmatch(r"\..*\.(fresh|before)", name):
+        raise Invalid(f"The volume name {name!r} is reserved for snapshot restores: choose another name")
+    if not kind:
+        raise Invalid("You must provide a storage volume type of the storage volume")
+    if kind != "custom":
+        raise Invalid(f"Currently not allowed to create storage volumes of type {kind}")
+
+
+def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
+    """Return (ID, record) for each fully created volume of a pool, on all members."""
+    return ((id, volume) for id, volume in view.all(VOLUMES, pool_id) if volume.phase == "created")
+
+
+def ids_by_member(view: View, pool_id: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
+    """Return the IDs of the volumes with the given name and type in a pool, by member ID."""
+    found = all_volumes(view, pool_id)
+    return {volume.member: id for id, volume in found if (volume.kind, volume.name) == (kind, name)}
+
+
+def find(view: View, disk: Mapping[str, str], member: int) -> str | None:
+    """Return the ID of the custom volume that a disk device refers to on a member, or None."""
+    pool_id = view.find(KIND, disk["pool"])
+    name = disk["source"].removeprefix("custom/")
+    return None if pool_id is None else ids_by_member(view, pool_id, name).get(member)
+
+
+def locate(view: View, id: str) -> tuple[str, Volume]:
+    """Return (pool name, record) of a volume, given its ID.
+
+    Raises:
+        NotFound: There is no such volume.
+    """
+    for pool_id, pool in view.all(POOLS):
+        if (volume := view.get(VOLUMES, id, pool_id)) is not None:
+            return pool.name, volume
+    raise NotFound
+
+
+def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
+    """Return (pool name, record) of a volume that a member may operate on.
+
+    Raises:
+        NotFound: The volume does not exist, is being deleted or belongs to another member.
+    """
+    pool, volume = locate(view, id)
+    if volume.member != member or volume.phase == "deleting":
+        raise NotFound(f"Volume '{volume.name}' is no longer on this member")
+    return pool, volume
+
+
+def root_volumes(view: View, pool: str) -> Iterator[Volume]:
+    """Yield volume records for the containers and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
+    for id, container in view.all(CONTAINERS):
+        if container.pool == pool:
+            volume = Volume(name=container.name, member=container.member, kind="container")
+            yield msgspec.structs.replace(volume, config=container.volume, description=container.volume_description)
+            for _, snapshot in view.all(SNAPSHOTS, id):
+                kept = {"config": snapshot.volume or {}, "description": snapshot.volume_description}
+                yield msgspec.structs.replace(volume, name=f"{container.name}/{snapshot.name}", **kept)
+
+
+def member_volumes(view: View, pool: str, member: int) -> Iterator[HostVolume]:
+    """Yield all driver volumes that a member has in a pool, including those of containers and snapshots."""
+    yield from (to_driver_volume(volume) for volume in root_volumes(view, pool) if volume.member == member)
+    for id, volume in all_volumes(view, view.find(KIND, pool) or ""):
+        if volume.member == member:
+            yield from with_snapshots(view, id, volume)
+
+
+def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
+    """Return the driver volumes of a volume and of its snapshots in any phase."""
+    return [to_driver_volume(volume), *(to_driver_snapshot(one) for one, _ in view.all(VOLUME_SNAPSHOTS, id))]
+
+
+def _owner_url(name: str) -> str:
+    """Return the API URL of the container or snapshot that owns a root volume."""
+    container, _, snapshot = name.partition("/")
+    return f"/1.0/containers/{container}" + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else "")
+
+
+def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
+    """Validate a new volume, insert it in the `pending` phase and return its ID.
+
+    Raises:
+        NodeError: The pool is not ready, the configuration is invalid or the name is in use.
+    """
+    if pool.phase not in ("creating", "created"):
+        raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
+    if volume.is_block and pool.driver not in block.DRIVERS:
+        raise Invalid(
+            f'Block volumes require a pool with driver {" or ".join(block.DRIVERS)}: "{pool.name}" uses {pool.driver}'
+        )
+    try:
+        keys.check_volume(volume.keys_of(pool.driver), volume.config)
+    except InvalidKey as error:
+        raise NodeError(str(error)) from None
+    id = str(uuid.uuid4())
+    try:
+        name_reservations.register(tx, (pool_id, pool), id, volume, "")
+    except AlreadyExists:
+        raise NodeError(f"a storage volume of type {volume.kind} does already exist") from None
+    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="pending"), pool_id)
+    return id
+
+
+def mark_created(tx: Tx, pool_id: str, id: str) -> None:
+    """Mark a pending volume as created.
+
+    Raises:
+        NotFound: The creation was aborted, or the volume's image was deleted.
+    """
+    volume = get(tx, pool_id, id)
+    if volume.kind == "image":
+        image_db.find(tx, volume.name)
+    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="created"), pool_id)
+
+
+def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: Mapping[str, str]) -> None:
+    """Replace a volume's description and configuration.
+
+    The on-disk ID map keys are kept if omitted, because the files would otherwise be shifted twice.
+
+    Raises:
+        Invalid: A key is invalid.
+        NodeError: A key cannot be changed.
+    """
+    pool_id, record = pool
+    volume = get(tx, pool_id, id)
+    new = {key: volume.config[key] for key in keys.IDMAP_KEYS if key in volume.config} | without_empty(config)
+    _check_change(volume.keys_of(record.driver), volume, new)
+    changed = msgspec.structs.replace(volume, description=description, config=new)
+    if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running_containers(tx, record.name, volume))):
+        raise NodeError(f"Cannot modify shifting with running instances using the volume: stop {names}")
+    tx.put(VOLUMES, id, changed, pool_id)
+
+
+def replace_root(tx: Tx, pool: Pool, name: str, description: str, config: Mapping[str, str]) -> None:
+    """Replace the description and configuration of a container's root volume.
+
+    Raises:
+        NotFound: The pool has no such container.
+    """
+    if "/" in name:
+        raise Invalid("The configuration of a snapshot's volume cannot be changed")
+    id = tx.find(CONTAINER, name)
+    container = tx.get(CONTAINERS, id) if id else None
+    if id is None or container is None or container.pool != pool.name:
+        raise NotFound(f"Volume '{name}' not found")
+    new = without_empty(config)
+    volume = Volume(name=name, member=container.member, kind="container", config=container.volume)
+    _check_change(pool.driver, volume, new)
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, volume=new, volume_description=description))
+
+
+def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
+    changed = {key for key in volume.config.keys() | new.keys() if volume.config.get(key) != new.get(key)}
+    if volume.kind == "container" and "size" in changed:
+        raise NodeError(
+            f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: set the '
+            f"size on the root disk device (lxc config device set {volume.name} root size=...)"
+        )
+    if volume.kind != "custom" and (wrong := sorted(new.keys() & keys.CUSTOM_ONLY)):
+        raise Invalid(f"the key {wrong[0]} can be used with custom storage volumes only")
+    try:
+        keys.check_volume(driver, new)
+    except InvalidKey as error:
+        raise Invalid(str(error)) from None
+    if fixed := keys.immutable_volume_keys(driver, changed):
+        raise NodeError(f'The [{" ".join(fixed)}] properties cannot be changed for "{driver}" storage volumes')
+    check_not_shrunk(volume, new)
+
+
+def check_not_shrunk(volume: Volume, new: Mapping[str, str]) -> None:
+    """Raise Invalid if a new configuration would shrink a block volume."""
+    if volume.is_block and block.size_of(new) < (size := block.size_of(volume.config)):
+        raise Invalid(f'Block volumes cannot be shrunk: "{volume.name}" has {size} bytes')
+
+
+def check_mountable(volume: Volume) -> None:
+    """Raise Invalid for a block volume, which cannot be attached to a container."""
+    if volume.is_block:
+        raise Invalid(f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system')
+
+
+def check_disk(view: View, disk: Mapping[str, str]) -> None:
+    """Raise Invalid if a disk device refers to a volume that is a block volume on every member that has it.
+
+    A volume that does not exist yet is accepted.
+    """
+    pool_id = view.find(KIND, disk["pool"]) or ""
+    found = [
+        get(view, pool_id, id) for id in ids_by_member(view, pool_id, disk["source"].removeprefix("custom/")).values()
+    ]
+    if found and all(volume.is_block for volume in found):
+        check_mountable(found[0])
+
+
+def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
+    """Record the ID map by which a volume's files are shifted on disk."""
+    pool, volume = locate(tx, id)
+    config = volume.config | dict.fromkeys(keys.IDMAP_KEYS, disk_map)
+    tx.put(VOLUMES, id, msgspec.structs.replace(volume, config=config), str(tx.find(KIND, pool)))
+
+
+def rename(tx: Tx, pool: tuple[str, Pool], id: str, name: str) -> None:
+    """Rename a volume record and update the disk devices that refer to it."""
+    pool_id, record = pool
+    volume = get(tx, pool_id, id)
+    check_new("custom", name)
+    check_renamable(tx, record.name, volume)
+    renamed = msgspec.structs.replace(volume, name=name)
+    name_reservations.release(tx, pool_id, id)
+    name_reservations.register(tx, pool, id, renamed, f"Name '{name}' already in use")
+    tx.release_name(name_index(pool_id, volume), volume.name)
+    tx.put(VOLUMES, id, renamed, pool_id)
+    _rewrite_users(tx, record.name, volume, record.name, name)
+
+
+def change_member(tx: Tx, pool_id: str, id: str, member: int) -> None:
+    """Assign a volume in a shared pool to another member.
+
+    Raises:
+        NodeError: That member already has a volume of this name.
+    """
+    volume = get(tx, pool_id, id)
+    moved = msgspec.structs.replace(volume, member=member)
+    name_reservations.release(tx, pool_id, id)
+    tx.register_name(name_index(pool_id, moved), volume.name, id, f"Name '{volume.name}' already in use")
+    tx.release_name(name_index(pool_id, volume), volume.name)
+    tx.put(VOLUMES, id, moved, pool_id)
+
+
+def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new: str) -> None:
+    """Point the users of a volume at its copy in another pool, and mark the original for deletion."""
+    volume = get(tx, pool[0], id)
+    check_renamable(tx, pool[1].name, volume)
+    _rewrite_users(tx, pool[1].name, volume, new_pool, new)
+    mark_deleting(tx, pool, id)
+
+
+def _rewrite_users(tx: Tx, pool: str, volume: Volume, new_pool: str, new: str) -> None:
+    for container_id, container in _using_containers(tx, pool, volume):
+        devices = _renamed(container.devices, pool, volume.name, new_pool, new)
+        tx.put(CONTAINERS, container_id, msgspec.structs.replace(container, devices=devices))
+    for profile_id, profile in list(tx.all(PROFILES)):
+        devices = _renamed(profile.devices, pool, volume.name, new_pool, new)
+        if devices != profile.devices:
+            tx.put(PROFILES, profile_id, msgspec.structs.replace(profile, devices=devices))
+
+
+def check_renamable(view: View, pool: str, volume: Volume) -> None:
+    """Check that a custom volume can be renamed or moved.
+
+    Raises:
+        NodeError: A running container uses the volume.
+        Invalid: A profile refers to the volume, and other members have a volume of the same name.
+    """
+    if _running_containers(view, pool, volume):
+        raise NodeError("Volume is still in use by running containers")
+    profiles = _using_profiles(view, pool, volume)
+    if profiles and len(ids_by_member(view, view.get_by_name(POOLS, pool)[0], volume.name)) > 1:
+        raise Invalid(
+            f'Other members have a volume "{volume.name}" too, which their containers would lose. '
+            f"Detach it from these profiles first: {', '.join(profiles)}"
+        )
+
+
+def _running_containers(view: View, pool: str, volume: Volume) -> list[str]:
+    """Return the sorted names of the running containers that use a volume."""
+    near = (expand(view, id) for id, _container in _potential_users(view, pool, volume))
+    running = (one for one in near if one.status.state != STOPPED)
+    return sorted(one.name for one in running if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
+
+
+def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
+    """Mark a volume as being deleted, before its data is removed.
+
+    Raises:
+        Invalid: Containers or profiles still use the volume.
+    """
+    pool_id, record = pool
+    volume = get(tx, pool_id, id)
+    if volume.kind == "custom" and used_by(tx, record.name, volume):
+        raise Invalid("The storage volume is still in use by containers or profiles")
+    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting"), pool_id)
+
+
+def delete_records(tx: Tx, pool_id: str, id: str) -> None:
+    """Delete the records of a volume and its snapshots, if they exist, after its data was removed."""
+    volume = tx.get(VOLUMES, id, pool_id)
+    if volume is not None:
+        name_reservations.release(tx, pool_id, id)
+        tx.release_name(name_index(pool_id, volume), volume.name)
+        tx.delete(VOLUMES, id, pool_id)
+        for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
+            tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
+
+
+def get(view: View, pool_id: str, id: str) -> Volume:
+    """Return a volume record by ID.
+
+    Raises:
+        NotFound: There is no such volume.
+    """
+    volume = view.get(VOLUMES, id, pool_id)
+    if volume is None:
+        raise NotFound
+    return volume
+
+
+def used_by(view: View, pool: str, volume: Volume) -> list[str]:
+    """Return a volume's `used_by` URLs.
+
+    For a custom volume, these are the containers and then the profiles that use it, each sorted. For other volumes, it
+    is the owning image, container or snapshot. Unlike LXD, this compares the pool, so a volume of the same name in
+    another pool does not count.
+    """
+    if volume.kind == "image":
+        return [f"/1.0/images/{volume.name}"]
+    if volume.kind == "container":
+        return [_owner_url(volume.name)]
+    if "/" in volume.name:
+        return []
+    containers = sorted(container.name for _id, container in _using_containers(view, pool, volume))
+    profiles = _using_profiles(view, pool, volume)
+    return [f"/1.0/containers/{name}" for name in containers] + [f"/1.0/profiles/{name}" for name in profiles]
+
+
+def _using_profiles(view: View, pool: str, volume: Volume) -> list[str]:
+    """Return the sorted names of the profiles with a disk device that refers to a volume."""
+    found = (profile for _id, profile in view.all(PROFILES))
+    return sorted(one.name for one in found if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
+
+
+def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
+    """Return the containers with a local disk device that refers to a volume."""
+    near = _potential_users(view, pool, volume)
+    return [(id, one) for id, one in near if any(_uses(disk, pool, volume.name) for disk in one.devices.values())]
+
+
+def _potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
+    """Return the containers that could use a volume: those on its member, or all of them if the pool is shared."""
+    found = view.get(POOLS, view.find(KIND, pool) or "")
+    is_shared = found is not None and registry.find(found.driver).is_shared
+    return [(id, one) for id, one in view.all(CONTAINERS) if is_shared or one.member == volume.member]
+
+
+def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:
+    named = disk.get("source") in (volume, f"custom/{volume}")
+    return disk.get("type") == "disk" and disk.get("pool") == pool and named
+
+
+def _renamed(
+    devices: Mapping[str, Mapping[str, str]], pool: str, old: str, new_pool: str, new: str
+) -> dict[str, dict[str, str]]:
+    """Return devices with references to a volume rewritten, keeping the `custom/` prefix if they had one."""
+    return {
+        name: {**disk, "pool": new_pool, "source": disk["source"].removesuffix(old) + new}
+        if _uses(disk, pool, old)
+        else dict(disk)
+        for name, disk in devices.items()
+    }

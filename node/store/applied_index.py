@@ -1,0 +1,134 @@
+"""Persist the Raft index at which this member last changed the host.
+
+After a restart, this watermark keeps the daemon from acting on a database that is older than the host's state.
+"""
+
+import os
+import threading
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.linux.fsync import sync_directory
+from lxdnode.node.errors import Unavailable
+from lxdnode.node.store.store import Store
+from lxdnode.raft.storage.framing import SECTOR, frame, payload_at
+from lxdnode.raft.storage.log import AppliedWatermark
+
+logger = structlog.get_logger(__name__)
+_NAME = "bookmark"
+_POLL_INTERVAL = 0.2
+"""Seconds between checks whether the database has reached the watermark."""
+_TOO_OLD = (
+    "This member's database is missing recent changes that it has already applied to the host. Its "
+    "containers are left unchanged until the cluster has quorum: start the other members, and free up space "
+    "if the disk is full"
+)
+
+
+def read_watermark(directory: Path) -> AppliedWatermark | None:
+    """Read the applied-index watermark from a state directory.
+
+    Returns None if there is none, or if a power failure interrupted its first write.
+    """
+    try:
+        payload = payload_at((directory / _NAME).read_bytes(), 0)
+    except FileNotFoundError:
+        return None
+    return msgspec.msgpack.decode(payload, type=AppliedWatermark) if payload else None
+
+
+class WatermarkWriter:
+    """Advances the on-disk watermark to the last applied Raft index, with one sync per update.
+
+    Nothing is written if the watermark is current or ahead, on a sole voter, or while the Raft disk is full. Write
+    failures are only logged, because it must remain possible to stop containers.
+    """
+
+    def __init__(self, directory: Path, store: Store) -> None:
+        self._path = directory / _NAME
+        self._store = store
+        self._found = read_watermark(directory)
+        self._wanted: AppliedWatermark | None = None
+        self._written: AppliedWatermark | None = None
+        self._writing = threading.Lock()
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether a previous daemon process changed the host at a Raft index that this one has not applied yet."""
+        found, log = self._found, self._store.log
+        return found is not None and found.identity == log.identity and found.index > log.state.index
+
+    def check(self) -> None:
+        """Check that the local database has caught up with the host's state.
+
+        Raises:
+            Unavailable: A previous daemon process changed the host at a Raft index that is not applied yet.
+        """
+        if self.is_ahead:
+            raise Unavailable(_TOO_OLD)
+
+    async def wait_until_reached(self, recorded: trio.Event) -> None:
+        """Wait until the database has reached the watermark, or until `recorded` is set.
+
+        `recorded` means that this daemon start was committed, so the database is current. This polls because the Raft
+        node may be replaced while waiting.
+        """
+        if self.is_ahead and not recorded.is_set():
+            logger.warning(
+                "database is older than the host's state; leaving the host unchanged until the cluster has quorum"
+            )
+        while self.is_ahead and not recorded.is_set():
+            with trio.move_on_after(_POLL_INTERVAL):
+                await recorded.wait()
+        self._found = None
+
+    def advance_blocking(self) -> None:
+        """Advance the watermark in the calling thread. Used for local state writes, which block anyway."""
+        if watermark := self._due():
+            self._write(watermark)
+
+    async def advance(self) -> None:
+        """Advance the watermark in a worker thread."""
+        if watermark := self._due():
+            await trio.to_thread.run_sync(self._write, watermark)
+
+    def _due(self) -> AppliedWatermark | None:
+        watermark = self._store.log.watermark()
+        if watermark is None or self.is_ahead or self._is_written(watermark):
+            return None
+        self._wanted = watermark
+        return watermark
+
+    def _is_written(self, watermark: AppliedWatermark) -> bool:
+        written = self._written
+        return written is not None and written.identity == watermark.identity and written.index >= watermark.index
+
+    def _write(self, watermark: AppliedWatermark) -> None:
+        """Write the newest requested watermark, so that concurrent callers, including the event loop,
+        share one sync.
+        """
+        with self._writing:
+            if self._is_written(watermark):
+                return
+            newest = self._wanted or watermark
+            try:
+                self._overwrite(frame(msgspec.msgpack.encode(newest)))
+            except OSError as error:
+                logger.warning("failed to write the applied-index watermark", error=error.strerror)
+            else:
+                self._written = newest
+
+    def _overwrite(self, data: bytes) -> None:
+        """Overwrite the watermark file in place with one sector.
+
+        A sector write is atomic, and needs no free space on most file systems.
+        """
+        with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(data.ljust(SECTOR, b"\0"))
+            file.flush()
+            os.fdatasync(file.fileno())
+        if self._written is None:
+            sync_directory(self._path.parent)

@@ -1,0 +1,318 @@
+"""Typed access to the cluster database: tables of records, read snapshots and transactions.
+
+Also maintains the indexes of names, references and claims on unique resources (see node/DESIGN.md).
+"""
+
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
+from typing import Any, Generic, TypeVar, get_args, get_origin
+
+import msgspec
+
+from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.raft.fsm.state import RawRecord, State
+from lxdnode.raft.fsm.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction, creation_index, new_id
+
+PROJECT = "default"
+"""Project of every object. The API has no other projects yet, but database keys allow for them."""
+
+R = TypeVar("R", bound="Record")
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """Base class of database records. Fields have defaults so that records from older versions still decode."""
+
+
+class Name(Record, frozen=True):
+    """Name index entry, stored at `(names, PROJECT/KIND, NAME)`, holding the ID of the named object."""
+
+    id: str
+
+
+class Marker(Record, frozen=True):
+    """Record whose key is its content: a reference, a commit marker, or a claim (which also has an `owner`)."""
+
+    owner: str = ""
+
+
+_fields = cache(msgspec.structs.fields)
+
+
+def merge_unknown_fields(record: type[msgspec.Struct], old: Any, new: dict[str, Any]) -> dict[str, Any]:
+    """Merge a record's new fields over the stored ones, preserving fields that only newer versions know.
+
+    Recurses into nested records and maps of records. A free-form map such as `config` is replaced as a whole, because a
+    missing key there means deletion.
+    """
+    if not isinstance(old, dict):
+        return new
+    merged = {**old, **new}
+    for field in _fields(record):
+        name, kind = field.encode_name, field.type
+        before, after = old.get(name), new.get(name)
+        if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and isinstance(after, dict):
+            merged[name] = merge_unknown_fields(kind, before, after)
+        elif (inner := _record_of_map(kind)) and isinstance(before, dict) and isinstance(after, dict):
+            merged[name] = {key: merge_unknown_fields(inner, before.get(key), value) for key, value in after.items()}
+    return merged
+
+
+def _record_of_map(kind: Any) -> type[msgspec.Struct] | None:
+    """Return the record type of a `dict[str, SomeRecord]` annotation, or None for any other type."""
+    arguments = get_args(kind) if get_origin(kind) is dict else ()
+    inner = arguments[1] if len(arguments) == 2 else None
+    return inner if isinstance(inner, type) and issubclass(inner, msgspec.Struct) else None
+
+
+class Table(Generic[R]):
+    """A database table whose values are decoded as one record type."""
+
+    _MIN_CACHE_LIMIT = 1024
+
+    def __init__(self, name: str, record: type[R], kind: str = "") -> None:
+        """Define a table. `kind` is the entity type, needed if its objects have names or are referenced."""
+        self.name = name
+        self.kind = kind
+        self.record = record
+        self._decoder = msgspec.msgpack.Decoder(record)
+        self._cache: dict[tuple[str, str], tuple[RawRecord, R]] = {}
+        self._cache_limit = self._MIN_CACHE_LIMIT
+
+    def decode(self, state: State, group: str, name: str, document: RawRecord) -> R:
+        """Decode a stored record, using a cache.
+
+        The cache matches by object identity rather than revision, because the databases before and after a cluster join
+        can have different values at the same revision.
+        """
+        cached = self._cache.get((group, name))
+        if cached is not None and cached[0] is document:
+            return cached[1]
+        record = self._decoder.decode(document.value)
+        if len(self._cache) >= self._cache_limit:
+            self._evict_stale(state)
+        self._cache[group, name] = (document, record)
+        return record
+
+    def _evict_stale(self, state: State) -> None:
+        """Evict cached records that are not current in `state`.
+
+        Runs when the cache doubles, so it is amortized O(1).
+        """
+        cached = self._cache.items()
+        self._cache = {key: found for key, found in cached if state.get(self.name, *key) is found[0]}
+        self._cache_limit = max(self._MIN_CACHE_LIMIT, 2 * len(self._cache))
+
+    def reference(self, id: str) -> str:
+        """Return the `kind:id` string that identifies an object in references and claims."""
+        return f"{self.kind}:{id}"
+
+    def encode(self, record: R, old: RawRecord | None = None) -> bytes:
+        """Encode a record, preserving any fields of the stored version `old` that this daemon does not know."""
+        known: dict[str, Any] = msgspec.to_builtins(record)
+        if old is not None:
+            known = merge_unknown_fields(self.record, msgspec.msgpack.decode(old.value), known)
+        return msgspec.msgpack.encode(known)
+
+
+NAMES = Table("names", Name)
+REFS = Table("refs", Marker)
+CLAIMS = Table("claims", Marker)
+COMMIT_MARKERS = Table("receipts", Marker)
+
+
+def names_group(kind: str) -> str:
+    """Return the group of the name index that holds the names of one entity type."""
+    return f"{PROJECT}/{kind}"
+
+
+_BATCH_SIZE = 200
+_INVALID_NAME = re.compile(r"^$|[\x00-\x1f\x7f]|(^|/)\.{0,2}/|(^|/)\.{1,2}$|[^/]{201}")
+"""Matches names that cannot be used in a URL path or as a file name. One trailing slash is allowed, because image
+aliases use it.
+"""
+
+
+class View:
+    """Read-only snapshot of the cluster database that decodes records. It is cheap to create."""
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+
+    def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
+        """Return the undecoded record stored under a key, or None."""
+        return self.state.get(table, group, name)
+
+    def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
+        """Return all undecoded records in a group, by name."""
+        return self.state.group(table, group)
+
+    def get(self, table: Table[R], id: str, group: str = "") -> R | None:
+        """Return the record with the given ID, or None."""
+        document = self.raw_record(table.name, group, id)
+        return None if document is None else table.decode(self.state, group, id, document)
+
+    def revision(self, table: Table[R], id: str, group: str = "") -> int:
+        """Return the log index at which a record was last written, or 0 if it does not exist."""
+        document = self.raw_record(table.name, group, id)
+        return 0 if document is None else document.revision
+
+    def all(self, table: Table[R], group: str = "") -> Iterator[tuple[str, R]]:
+        """Yield (ID, record) for every record in a group, sorted by ID."""
+        documents = self.raw_records(table.name, group)
+        for id in sorted(documents):
+            yield id, table.decode(self.state, group, id, documents[id])
+
+    def find(self, kind: str, name: str) -> str | None:
+        """Return the ID of the object with the given type and name, or None."""
+        record = self.get(NAMES, name, names_group(kind))
+        return None if record is None else record.id
+
+    def get_by_name(self, table: Table[R], name: str) -> tuple[str, R]:
+        """Look up an object by name and return its ID and record.
+
+        Raises:
+            NotFound: No object has that name.
+        """
+        id = self.find(table.kind, name)
+        record = None if id is None else self.get(table, id)
+        if id is None or record is None:
+            raise NotFound(f"{table.kind.replace('_', ' ').capitalize()} '{name}' not found")
+        return id, record
+
+    def users(self, target: str) -> list[str]:
+        """Return the sorted references (e.g. `container:ID`) of the objects that use `target` (e.g. `profile:ID`)."""
+        return sorted(self.raw_records(REFS.name, target))
+
+
+class Tx(View):
+    """Optimistic read-write transaction. It commits only if nothing that it has read was changed in the meantime.
+
+    Reads see the snapshot plus the transaction's own writes. `peek` reads without conflict detection, for values that
+    may safely change, such as counts used for placement. `level` is the schema version required to apply the
+    transaction.
+    """
+
+    def __init__(self, state: State) -> None:
+        super().__init__(state)
+        self.peek = View(state)
+        self.level = state.level
+        self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}
+        self._writes: dict[tuple[str, str, str], bytes | None] = {}
+        # The same writes, indexed by group: a recovery makes very many.
+        self._by_group: dict[tuple[str, str], dict[str, bytes | None]] = {}
+        self._events: list[Event] = []
+
+    def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
+        found = self.state.get(table, group, name)
+        revision = found.revision if found else 0
+        self._expects.setdefault((table, group, name), Expect(table, group, name, revision))
+        if (table, group, name) in self._writes:
+            value = self._writes[table, group, name]
+            return None if value is None else RawRecord(value, 0)
+        return found
+
+    def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
+        revision = self.state.group_revision(table, group)
+        self._expects.setdefault((table, group), ExpectGroup(table, group, revision))
+        own = self._by_group.get((table, group), {})
+        found = {name: document for name, document in self.state.group(table, group).items() if name not in own}
+        return found | {name: RawRecord(value, 0) for name, value in own.items() if value is not None}
+
+    def put(self, table: Table[R], id: str, record: R, group: str = "") -> None:
+        """Write a record, preserving fields that only newer versions know."""
+        self._set(table.name, group, id, table.encode(record, self.raw_record(table.name, group, id)))
+
+    def delete(self, table: Table[R], id: str, group: str = "") -> None:
+        """Delete a record. The transaction conflicts if the record is changed concurrently."""
+        self.raw_record(table.name, group, id)
+        self._set(table.name, group, id, None)
+
+    def _set(self, table: str, group: str, name: str, value: bytes | None) -> None:
+        self._writes[table, group, name] = value
+        self._by_group.setdefault((table, group), {})[name] = value
+
+    def register_name(self, kind: str, name: str, id: str, taken: str = "already exists") -> None:
+        """Register a unique name for an object.
+
+        Raises:
+            AlreadyExists: Another object has the name. `taken` is used as the message.
+            Invalid: The name cannot be used in a URL path or as a file name.
+        """
+        if _INVALID_NAME.search(name):
+            raise Invalid(
+                f"Invalid name {name!r}: it has an empty or too long path component, a '.' or '..' component, "
+                "or a control character"
+            )
+        if self.find(kind, name) is not None:
+            raise AlreadyExists(taken)
+        self.put(NAMES, name, Name(id=id), names_group(kind))
+
+    def release_name(self, kind: str, name: str) -> None:
+        """Remove an object's name from the name index, so that it can be reused."""
+        self.delete(NAMES, name, names_group(kind))
+
+    def add_reference(self, target: str, user: str) -> None:
+        """Record that `user` (e.g. `container:ID`) uses `target` (e.g. `profile:ID`)."""
+        self.put(REFS, user, Marker(), target)
+
+    def remove_reference(self, target: str, user: str) -> None:
+        """Record that the object `user` no longer uses the object `target`."""
+        self.delete(REFS, user, target)
+
+    def claim(self, group: str, resource: str, owner: str) -> None:
+        """Claim a unique resource for `owner`, such as address `10.0.0.5` in group `ipv4:NET`.
+
+        Raises:
+            AlreadyExists: The resource has another owner.
+        """
+        held = self.get(CLAIMS, resource, group)
+        if held is not None and held.owner != owner:
+            raise AlreadyExists(f"{group}/{resource} is in use by {held.owner}")
+        self.put(CLAIMS, resource, Marker(owner=owner), group)
+
+    def release(self, group: str, resource: str) -> None:
+        """Release a claim on a unique resource."""
+        self.delete(CLAIMS, resource, group)
+
+    def event(self, action: str, source: str, **context: str) -> None:
+        """Add a lifecycle event, which every member emits to its listeners when the transaction is applied."""
+        self._events.append(Event(action, source, context))
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the transaction has nothing to commit."""
+        return not self._writes and not self._events and self.level == self.state.level
+
+    def transaction(self, requestor: str, request: str, member: int, id: str | None = None) -> Transaction:
+        """Build the Raft transaction from the recorded reads, writes and events.
+
+        Args:
+            requestor: Requestor to record in the history.
+            request: HTTP method and path to record in the history.
+            id: Transaction ID from an earlier `new_id` call. By default a new one is generated.
+        """
+        born = self.state.index if id is None else creation_index(id)
+        return Transaction(
+            id=id or new_id(born),
+            born=born,
+            level=self.level,
+            author=requestor,
+            at=time.time(),
+            member=member,
+            request=request,
+            expects=tuple(self._expects.values()),
+            writes=tuple(_write(key, value) for key, value in self._writes.items()),
+            events=tuple(self._events),
+        )
+
+
+def in_batches(ids: Iterable[str]) -> list[list[str]]:
+    """Split IDs into sorted batches small enough for one transaction to delete a few records per ID."""
+    found = sorted(ids)
+    return [found[first : first + _BATCH_SIZE] for first in range(0, len(found), _BATCH_SIZE)]
+
+
+def _write(key: tuple[str, str, str], value: bytes | None) -> Put | Delete:
+    return Delete(*key) if value is None else Put(*key, value)

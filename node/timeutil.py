@@ -1,0 +1,20 @@
+"""Convert between Unix timestamps and datetimes.
+
+Out-of-range values are clamped, because timestamps in images, backups and migration streams are untrusted.
+"""
+
+from datetime import UTC, datetime
+
+ZERO_TIME = datetime(1, 1, 1, tzinfo=UTC).timestamp()
+"""Unix time of the year 1, which LXD uses for "never"."""
+_LAST = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC).timestamp()
+
+
+def expiry_seconds(date: datetime) -> float:
+    """Return an expiry date as a Unix time, and LXD's "never", the year 1, as 0."""
+    return max(date.replace(tzinfo=date.tzinfo or UTC).timestamp(), 0.0)
+
+
+def to_datetime(seconds: float) -> datetime:
+    """Convert a Unix time to a UTC datetime, clamped to the years 1 to 9999."""
+    return datetime.fromtimestamp(min(max(seconds, ZERO_TIME), _LAST), UTC)

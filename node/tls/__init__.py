@@ -1,0 +1,1 @@
+"""TLS streams, key pairs and certificate checks."""

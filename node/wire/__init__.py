@@ -1,1 +1,0 @@
-"""HTTP and websocket connections to cluster members, clients and remote servers."""

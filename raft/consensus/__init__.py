@@ -1,0 +1,1 @@
+"""The Raft protocol without I/O: elections, replication, reads and membership changes."""

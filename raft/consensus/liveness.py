@@ -1,0 +1,108 @@
+"""Track each member's last contact, clock skew and status report. Kept in memory and not in the Raft log.
+
+The leader distributes this data in its heartbeats. Followers send their reports and clocks in the responses.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from lxdnode.raft.consensus.pysyncobj_adapter import HEARTBEAT, Message
+
+CLOCK_CHECK_INTERVAL = 2.0  # Seconds between clock skew measurements of a member.
+MAX_ROUND_TRIP = 0.5  # Discard slower round trips: the measurement error is half the round-trip time.
+UNSET = float("-inf")
+
+
+@dataclass(slots=True)
+class Liveness:
+    own: int
+    started: float
+    clock: Callable[[], float]  # Wall clock.
+    skews: dict[int, float] = field(default_factory=dict)
+    report: bytes = b""
+    reports: dict[int, bytes] = field(default_factory=dict)
+    _last_contact: dict[int, float] = field(default_factory=dict)
+    _table: dict[int, float] = field(default_factory=dict)
+    _table_at: float | None = None
+    _sent_to_leader: tuple[int, int, bytes] | None = None
+    _sent_reports: dict[int, dict[int, bytes]] = field(default_factory=dict)
+    _sent_at: dict[int, float] = field(default_factory=dict)
+    _clock_asked_at: dict[int, float] = field(default_factory=dict)
+    _clock_question: tuple[int, float] | None = None
+
+    def record_contact(self, member: int, now: float) -> None:
+        self._last_contact[member] = now
+
+    def add_member(self, member: int, now: float) -> None:
+        """Start tracking a new member, counting it as last heard from now."""
+        self._last_contact.setdefault(member, now)
+
+    def forget_link(self, member: int) -> None:
+        """Forget which reports were sent to a member, because they may have been lost with its old connection."""
+        self._sent_reports.pop(member, None)
+        if self._sent_to_leader is not None and self._sent_to_leader[0] == member:
+            self._sent_to_leader = None
+
+    def ages(self, members: Collection[int], now: float, leader: int | None) -> dict[int, float]:
+        """Return the seconds since each member was last heard from by the leader.
+
+        Without a leader, the more recent of the last leader's contact and this member's own is used.
+        """
+        ages = {member: now - self._last_contact.get(member, self.started) for member in members}
+        if leader != self.own and self._table_at is not None:
+            elapsed = now - self._table_at
+            told = {
+                member: self._table[member] + elapsed if member in self._table else ages[member] for member in members
+            }
+            if leader is not None and leader in members:  # The leader may have joined while this member was offline.
+                told[leader] = ages[leader]
+            ages = told if leader is not None else {member: min(ages[member], told[member]) for member in members}
+        ages[self.own] = 0.0
+        return ages
+
+    # Leader side.
+
+    def fill_heartbeat(self, member: int, message: Message, members: Collection[int], now: float) -> None:
+        """Add last-contact times, changed status reports and a periodic clock request to a member's heartbeat."""
+        if now - self._sent_at.get(member, UNSET) < HEARTBEAT / 2:
+            return
+        self._sent_at[member] = now
+        self.reports[self.own] = self.report
+        asks = now - self._clock_asked_at.get(member, UNSET) >= CLOCK_CHECK_INTERVAL
+        if asks:  # Resend all reports, in case the member has restarted.
+            self._sent_reports.pop(member, None)
+        known = self._sent_reports.setdefault(member, {})
+        news = {number: report for number, report in self.reports.items() if known.get(number) != report}
+        known.update(news)
+        message["ages"] = self.ages(members, now, self.own)
+        if news:
+            message["reports"] = news
+        if asks:
+            self._clock_asked_at[member] = now
+            self.skews = {number: skew for number, skew in self.skews.items() if number in members} | {self.own: 0.0}
+            message |= {"asked_at": now, "skews": dict(self.skews)}
+
+    def on_response(self, member: int, message: Message, now: float) -> None:
+        if "report" in message:
+            self.reports[member] = message["report"]
+        if "clock" in message and (trip := now - message["asked_at"]) <= MAX_ROUND_TRIP:
+            self.skews[member] = message["clock"] - (self.clock() - trip / 2)
+
+    # Follower side.
+
+    def fill_response(self, leader: int, message: Message) -> None:
+        """Add this member's status report, if new to the leader, and its clock, if requested, to a heartbeat reply."""
+        told = (leader, message["term"], self.report)
+        if told != self._sent_to_leader:
+            self._sent_to_leader = told
+            message["report"] = self.report
+        if self._clock_question is not None and self._clock_question[0] == message["term"]:
+            message |= {"asked_at": self._clock_question[1], "clock": self.clock()}
+        self._clock_question = None
+
+    def on_heartbeat(self, message: Message, now: float) -> None:
+        if "ages" in message:
+            self._table, self._table_at = message["ages"], now
+        if "asked_at" in message:
+            self.skews, self._clock_question = message["skews"], (message["term"], message["asked_at"])
+        self.reports.update(message.get("reports", {}))

@@ -1,0 +1,1 @@
+"""The replicated state machine: a key-value store with optimistic transactions."""

@@ -1,0 +1,222 @@
+"""Raft state machine: the database at one log index, and the function that applies the next entry.
+
+A `State` is an immutable snapshot built from persistent maps. `apply` is deterministic and does not raise for any
+decoded entry, so the same log yields the same state on every member.
+"""
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import msgspec
+from immutables import Map
+from msgspec.structs import replace
+
+from lxdnode.raft.fsm.dedup import ResultTable, TxResult
+from lxdnode.raft.fsm.transaction import (
+    Committed,
+    Conflict,
+    Delete,
+    Event,
+    Expect,
+    ExpectGroup,
+    Expired,
+    Outcome,
+    Put,
+    Transaction,
+)
+
+Key = tuple[str, str, str]
+Replaced = tuple[int, tuple[bytes | None, ...]]
+
+# Number of log indexes for which transaction results are kept. A later retry gets Expired (raft/DESIGN.md,
+# "Transactions").
+RESULTS_KEPT = 65_536
+
+
+class RawRecord(msgspec.Struct, frozen=True):
+    """An encoded database record and the log index at which it was written."""
+
+    value: bytes
+    revision: int
+
+
+class Group(msgspec.Struct, frozen=True):
+    """The records in one group of a table, and the log index of the group's last put or delete."""
+
+    documents: Map[str, RawRecord]
+    revision: int
+
+
+_EMPTY_GROUP: Map[str, RawRecord] = Map()
+
+
+class State(msgspec.Struct, frozen=True):
+    """Immutable snapshot of the database at log index `index`.
+
+    `level` is the highest schema version required by any committed transaction. `answers` holds the transaction results
+    of the last `RESULTS_KEPT` indexes.
+    """
+
+    index: int = 0
+    level: int = 1
+    tables: Map[str, Map[str, Group]] = msgspec.field(default_factory=Map)
+    answers: ResultTable = msgspec.field(default_factory=ResultTable)
+
+    def get(self, table: str, group: str, name: str) -> RawRecord | None:
+        return self.group(table, group).get(name)
+
+    def group(self, table: str, group: str) -> Map[str, RawRecord]:
+        """Return all records in a group by name, or an empty map if the group does not exist."""
+        found = self._group(table, group)
+        return found.documents if found else _EMPTY_GROUP
+
+    def groups(self, table: str) -> Iterable[str]:
+        """Return the names of a table's non-empty groups, in arbitrary order."""
+        return [name for name, group in self.tables.get(table, Map()).items() if group.documents]
+
+    def group_revision(self, table: str, group: str) -> int:
+        """Return the log index of the last put or delete in a group, or 0 if there was none."""
+        found = self._group(table, group)
+        return found.revision if found else 0
+
+    def _group(self, table: str, group: str) -> Group | None:
+        groups = self.tables.get(table)
+        return groups.get(group) if groups is not None else None
+
+    def put(self, index: int, table: str, group: str, name: str, value: bytes) -> Self:
+        documents = self.group(table, group)
+        return self._with(table, group, Group(documents.set(name, RawRecord(value, index)), index))
+
+    def delete(self, index: int, table: str, group: str, name: str) -> Self:
+        documents = self.group(table, group)
+        return self._with(table, group, Group(documents.delete(name) if name in documents else documents, index))
+
+    def _with(self, table: str, name: str, group: Group) -> Self:
+        groups: Map[str, Group] = self.tables.get(table, Map())
+        return replace(self, tables=self.tables.set(table, groups.set(name, group)))
+
+    @property
+    def oldest_result_index(self) -> int:
+        """Oldest log index whose transaction results are still retained."""
+        return max(self.index - RESULTS_KEPT + 1, 0)
+
+    def outcome(self, tx_id: str) -> Outcome | None:
+        """Return the outcome of the transaction with the given ID, or None if it is unknown or no longer retained."""
+        answer = self.answers.get(tx_id, self.oldest_result_index)
+        return None if answer is None else outcome_of(answer)
+
+    def sweep(self, before: int) -> Self:
+        """Drop empty groups that were last modified before log index `before`.
+
+        This is safe because any transaction that could still depend on their revision has expired.
+        """
+        tables = {
+            table: Map({name: group for name, group in groups.items() if group.documents or group.revision >= before})
+            for table, groups in self.tables.items()
+        }
+        return replace(self, tables=Map({table: groups for table, groups in tables.items() if groups}))
+
+    def digest(self) -> str:
+        """Return a SHA-256 digest of the whole replicated state. It is equal on all members at the same log index."""
+        rows = [row for row in self.answers.rows(self.oldest_result_index, self.index) if row is not None]
+        content = {
+            "index": self.index,
+            "level": self.level,
+            "tables": {
+                table: {
+                    name: [group.revision, {key: [d.value, d.revision] for key, d in group.documents.items()}]
+                    for name, group in groups.items()
+                }
+                for table, groups in self.tables.items()
+            },
+            "answers": {tx_id: answer for _, answers in rows for tx_id, answer in answers},
+            "answered": [[index, sorted(tx_id for tx_id, _ in answers)] for index, answers in rows],
+        }
+        return hashlib.sha256(msgspec.msgpack.encode(content, order="deterministic")).hexdigest()
+
+
+def outcome_of(answer: TxResult) -> Outcome:
+    """Convert a stored transaction result to an `Outcome`."""
+    return Committed(answer) if isinstance(answer, int) else answer
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyResult:
+    """Result of applying one log entry: the new state, transaction outcomes, written keys and events.
+
+    `replaced` holds each committed transaction's position in the entry and the values that its writes replaced. `at` is
+    the latest timestamp of those transactions, or 0 if there are none.
+    """
+
+    state: State
+    outcomes: tuple[Outcome, ...]
+    keys: tuple[Key, ...]
+    events: tuple[Event, ...]
+    replaced: tuple[Replaced, ...]
+    at: float
+
+
+def apply(state: State, index: int, transactions: Sequence[Transaction]) -> ApplyResult:
+    """Apply the transactions of the log entry at `index`, which must be greater than `state.index`."""
+    state = _advance(state, index)
+    answers, first = state.answers, state.oldest_result_index
+    outcomes: list[Outcome] = []
+    keys: dict[Key, None] = {}
+    events: list[Event] = []
+    replaced: list[Replaced] = []
+    at = 0.0
+    for place, transaction in enumerate(transactions):
+        known = answers.get(transaction.id, first)
+        if known is not None:
+            outcomes.append(outcome_of(known))
+            continue
+        outcome = _check_preconditions(state, index, transaction)
+        if isinstance(outcome, Committed):
+            replaced.append((place, tuple(_value(state, write) for write in transaction.writes)))
+            at = max(at, transaction.at)
+            state = _write(state, index, transaction)
+            keys.update(((write.table, write.group, write.name), None) for write in transaction.writes)
+            events.extend(transaction.events)
+        if not isinstance(outcome, Expired):
+            answer = outcome.index if isinstance(outcome, Committed) else outcome
+            answers = answers.add(transaction.id, index, answer, first)
+        outcomes.append(outcome)
+    state = replace(state, answers=answers)
+    return ApplyResult(state, tuple(outcomes), tuple(keys), tuple(events), tuple(replaced), at)
+
+
+def _value(state: State, write: Put | Delete) -> bytes | None:
+    document = state.get(write.table, write.group, write.name)
+    return None if document is None else document.value
+
+
+def _check_preconditions(state: State, index: int, transaction: Transaction) -> Outcome:
+    if transaction.born < index - RESULTS_KEPT:
+        return Expired(index)
+    for expect in transaction.expects:
+        if not _holds(state, expect):
+            return Conflict(index, expect)
+    return Committed(index)
+
+
+def _holds(state: State, expect: Expect | ExpectGroup) -> bool:
+    if isinstance(expect, ExpectGroup):
+        return state.group_revision(expect.table, expect.group) == expect.revision
+    document = state.get(expect.table, expect.group, expect.name)
+    return (document.revision if document else 0) == expect.revision
+
+
+def _write(state: State, index: int, transaction: Transaction) -> State:
+    for write in transaction.writes:
+        if isinstance(write, Put):
+            state = state.put(index, write.table, write.group, write.name, write.value)
+        else:
+            state = state.delete(index, write.table, write.group, write.name)
+    return state if transaction.level <= state.level else replace(state, level=transaction.level)
+
+
+def _advance(state: State, index: int) -> State:
+    state = replace(state, index=index)
+    return state.sweep(index - RESULTS_KEPT) if index % RESULTS_KEPT == 0 else state

@@ -1,0 +1,1 @@
+"""The on-disk history of committed transactions."""

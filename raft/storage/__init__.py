@@ -1,0 +1,1 @@
+"""Durable Raft state: the write-ahead log, snapshots and compaction."""

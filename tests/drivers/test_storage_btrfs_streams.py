@@ -1,0 +1,86 @@
+"""btrfs send streams, including those crafted to exhaust the host's resources."""
+
+import os
+import struct
+import uuid
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.btrfs import staging, streams, subvolumes
+from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from tests.harness.block import mounted_btrfs
+from tests.security.test_btrfs_streams import END, INODE, MKFILE, PATH, SUBVOL, TRANSACTION, UUID, command
+
+BEGIN = b"btrfs-stream\0" + struct.pack("<I", 1)
+MKFIFO, CLONE = 6, 16
+MODE, DEVICE, OFFSET, LENGTH = 5, 14, 18, 24
+CLONED, CLONED_TRANSACTION, CLONED_PATH, CLONED_OFFSET = 20, 21, 22, 23
+
+
+async def receive(directory: Path, stream: bytes, size: int = 0) -> None:
+    """Receive a stream padded with zeros to `size`. The padding is sparse in the tarball."""
+    (directory / "container.bin").write_bytes(stream)
+    os.truncate(directory / "container.bin", max(size, len(stream)))
+    await trio.run_process(["tar", "--sparse", "-cf", "backup.tar", "container.bin"], cwd=directory)
+    with mounted_btrfs(directory) as top:
+        subvolumes.create(top / "place")
+        await streams.unpack(directory / "backup.tar", ["container.bin"], top / "place")
+
+
+async def test_huge_command_length_hits_memory_limit(tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match="not enough memory"):
+        await receive(tmp_path, BEGIN + struct.pack("<IHI", 1 << 30, SUBVOL, 0), 1 << 30)
+    assert (tmp_path / "backup.tar").stat().st_size < 1 << 20
+
+
+async def test_stream_cannot_create_files_in_sandbox_tmpfs(tmp_path: Path) -> None:
+    """Above the volume is the in-memory file system that holds the sandbox's mounts."""
+    begin = command(SUBVOL, _15=b"s", _1=uuid.uuid4().bytes, _2=struct.pack("<Q", 1))
+    made = command(MKFILE, _15=b"../../../file", _3=struct.pack("<Q", 1))
+    with pytest.raises(DriverError, match="Read-only file system"):
+        await receive(tmp_path, BEGIN + begin + made + command(END))
+
+
+async def test_stream_blocked_on_fifo_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "_BASE_TIMEOUT", 3.0)
+    own, none, one = uuid.uuid4().bytes, bytes(8), struct.pack("<Q", 1)
+    commands = [
+        (SUBVOL, {PATH: b"s", UUID: own, TRANSACTION: one}),
+        (MKFIFO, {PATH: b"pipe", INODE: one, DEVICE: none, MODE: struct.pack("<Q", 0o10644)}),
+        (MKFILE, {PATH: b"file", INODE: one}),
+        (CLONE, {PATH: b"file", OFFSET: none, LENGTH: one, CLONED: own, CLONED_TRANSACTION: one}
+            | {CLONED_PATH: b"pipe", CLONED_OFFSET: none}),
+        (END, {}),
+    ]  # fmt: skip
+    made = [command(number, **{f"_{key}": value for key, value in fields.items()}) for number, fields in commands]
+    with pytest.raises(DriverError, match=r"receiving container\.bin took more than 3 seconds and was killed"):
+        await receive(tmp_path, BEGIN + b"".join(made))
+
+
+async def test_interrupted_send_leaves_nothing_behind(tmp_path: Path) -> None:
+    """This happens when the target member of a move dies."""
+    made = Btrfs(tmp_path, "p1", {"size": "512MiB"})
+    pool = Btrfs(tmp_path, "p1", await made.create())
+    try:
+        (await pool.create_volume(Volume(Kind.CONTAINER, "c1")) / "file").write_bytes(os.urandom(20 << 20))
+        async with aclosing(pool.send([Volume(Kind.CONTAINER, "c1")])) as blocks:
+            await anext(blocks)
+        assert list((pool.mount_point / "images").iterdir()) == []
+    finally:
+        await pool.delete()
+
+
+def test_incremental_send_requires_common_origin(tmp_path: Path) -> None:
+    """Between unrelated subvolumes, the kernel confuses files that happen to have the same inode number."""
+    with mounted_btrfs(tmp_path) as top:
+        first, second, third, other = paths = [top / name for name in ("first", "second", "third", "other")]
+        subvolumes.create(first)
+        subvolumes.snapshot(first, second)
+        subvolumes.snapshot(second, third)
+        subvolumes.create(other)
+        assert staging.prepare_for_send(paths) == [(first, None), (second, first), (third, second), (other, None)]

@@ -1,0 +1,1 @@
+"""Hostile programs for the security tests."""

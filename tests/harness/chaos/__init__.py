@@ -1,0 +1,1 @@
+"""Random faults and workloads on a cluster of real daemons."""

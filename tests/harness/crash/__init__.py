@@ -1,0 +1,1 @@
+"""Daemons that crash or lose power at chosen points."""

@@ -1,0 +1,153 @@
+"""Crash-point sweep of a container move between two members.
+
+Whichever member crashes, one must end up with the complete container and the other with no trace of it.
+"""
+
+import os
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from scripts.busybox import assemble, find_busybox, unified
+from tests.harness.crash.fixture import FILES as COMMON
+from tests.harness.crash.fixture import POOLS, TIMES, hold_namespaces
+from tests.harness.crash.points import (
+    CrashPoint,
+    enable_tracing,
+    is_dead,
+    record_lines,
+    restart_if_crashed,
+    scratch_directory,
+    set_crash_point,
+)
+from tests.harness.crash.state_snapshot import StateSnapshot, capture_disk_state
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+
+C1 = "/1.0/containers/c1"
+FILES = (
+    *COMMON,
+    *(f"node/instances/moves/{name}.py" for name in ("passes", "endings", "transfers")),
+    "node/storage/optimized_transfer.py",
+    *(f"drivers/storage/btrfs/{name}.py" for name in ("bases", "places", "streams")),
+    "drivers/storage/tar_transfer.py",
+)
+SOURCE, TARGET = "source", "target"
+
+
+class MoveFixture:
+    """Two members, one of which has the stopped container `c1` and its snapshot."""
+
+    def __init__(self, directory: Path, prefix: str, driver: str) -> None:
+        self.directory = directory
+        self.cluster = Cluster(directory, 2, prefix, "10.105.0")
+        self._driver = driver
+        self._keepers: list[subprocess.Popen[bytes]] = []
+        self._scenes: dict[tuple[str, bool], StateSnapshot] = {}
+        """Expected state by member name and by whether that member has the container."""
+
+    def found(self) -> None:
+        """Form the cluster and move the container back and forth to record the expected states."""
+        self.cluster.switch.down()
+        for member, host in zip(self.cluster.members, self.cluster.switch.up(2), strict=True):
+            enable_tracing(member, FILES, TIMES)
+            self._keepers.append(hold_namespaces(member, host))
+            member.start()
+        for member in self.cluster.members:
+            member.wait_ready()
+        pool = {"name": "default", "driver": self._driver, "config": POOLS[self._driver]}
+        self.cluster.form(storage_pools=[pool])
+        first = self.cluster[1]
+        image = first.call("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
+        devices = {"root": {"type": "disk", "path": "/", "pool": "default"}}
+        source = {"type": "image", "fingerprint": image}
+        first.post("/1.0/containers?target=m1", {"name": "c1", "source": source, "devices": devices})
+        first.post(f"{C1}/snapshots", {"name": "one"})
+        for _ in range(4):
+            self._move()
+            self._use()
+            for member in self.cluster.members:
+                self._scenes[member.name, member is self._holder()] = self._look(member)
+
+    def close(self) -> None:
+        """Stop the cluster and the processes that hold its namespaces."""
+        self.cluster.stop()
+        for keeper in self._keepers:
+            keeper.kill()
+            keeper.wait()
+
+    def record(self) -> list[CrashPoint]:
+        """Return the crash points of both members during a move."""
+        source, target = self._holder(), self._other()
+        with record_lines(source) as sent, record_lines(target) as received:
+            self._move()
+        return [CrashPoint("move", who, line) for who, lines in ((SOURCE, sent), (TARGET, received)) for line in lines]
+
+    def die(self, death: CrashPoint) -> bool:
+        """Exercise a crash point, check that the container is intact and movable, and return whether it was reached."""
+        source = self._holder()
+        victim = source if death.who == SOURCE else self._other()
+        set_crash_point(victim, death.line)
+        move = threading.Thread(target=self._attempt)
+        move.start()
+        within(150, "the move ends", lambda: is_dead(victim) or not move.is_alive())
+        died = restart_if_crashed(victim)
+        move.join()
+        self._check()
+        if self._holder() is source:
+            within(scaled_timeout(20), "it moves when it is asked again", self._move_again)
+            self._check()
+        return died
+
+    def _attempt(self) -> None:
+        """Move the container and ignore the failures that the crash may cause."""
+        with suppress(ApiError, OSError, ValueError, AssertionError):
+            self._move()
+
+    def _move(self) -> None:
+        self.cluster[1].post(f"{C1}?target={self._other().name}", {"name": "c1", "migration": True})
+
+    def _move_again(self) -> bool:
+        self._move()
+        return True
+
+    def _holder(self) -> Daemon:
+        location = self.cluster[1].get(C1)["location"]
+        return next(member for member in self.cluster.members if member.name == location)
+
+    def _other(self) -> Daemon:
+        return next(member for member in self.cluster.members if member is not self._holder())
+
+    def _use(self) -> bool:
+        self.cluster[1].put(f"{C1}/state", {"action": "start"})
+        self.cluster[1].put(f"{C1}/state", {"action": "stop", "force": True})
+        return True
+
+    def _check(self) -> None:
+        """Assert that the container starts on its recorded member and left nothing on the other."""
+        within(scaled_timeout(20), "it starts", self._use)
+        for member in self.cluster.members:
+            within(
+                scaled_timeout(20), f"{member.name} has what it should", lambda member=member: self._is_right(member)
+            )
+
+    def _is_right(self, member: Daemon) -> bool:
+        seen, wanted = self._look(member), self._scenes[member.name, member is self._holder()]
+        assert seen == wanted, f"more: {sorted(seen - wanted)}, less: {sorted(wanted - seen)}"
+        return True
+
+    def _look(self, member: Daemon) -> StateSnapshot:
+        return capture_disk_state(member, self._keepers[self.cluster.members.index(member)].pid)
+
+
+@contextmanager
+def open_fixture(driver: str = "dir") -> Iterator[MoveFixture]:
+    """Provide a fixture with two members and a pool of `driver`."""
+    with scratch_directory() as directory:
+        ground = MoveFixture(directory, f"lv{os.getpid():x}", driver)
+        try:
+            ground.found()
+            yield ground
+        finally:
+            ground.close()

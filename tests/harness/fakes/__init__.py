@@ -1,0 +1,1 @@
+"""Stand-ins for external services and for parts of the daemon."""

@@ -1,0 +1,47 @@
+"""Check that expensive input does not block the event loop."""
+
+import gc
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+import trio
+import trio.lowlevel
+
+
+@contextmanager
+def frozen_gc() -> Iterator[None]:
+    """Exclude existing objects from garbage collection, as the daemon does.
+
+    Otherwise the time to scan pytest's heap would be measured too.
+    """
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
+@asynccontextmanager
+async def assert_loop_responsive(held: float = 0.5) -> AsyncIterator[None]:
+    """Fail if the event loop is blocked for more than `held` seconds during the block.
+
+    CPU time is measured, because wall time is unreliable on a loaded machine.
+    """
+    worst = 0.0
+
+    async def tick() -> None:
+        nonlocal worst
+        while True:
+            before = time.process_time()
+            await trio.sleep(0.001)
+            worst = max(worst, time.process_time() - before)
+
+    with frozen_gc():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tick)
+            await trio.lowlevel.checkpoint()
+            yield
+            await trio.sleep(0.002)
+            nursery.cancel_scope.cancel()
+    assert worst < held, f"the loop was held for {worst:.2f} s"

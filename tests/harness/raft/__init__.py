@@ -1,0 +1,1 @@
+"""In-process Raft clusters and the deterministic simulator."""

@@ -1,0 +1,88 @@
+"""Derive a Raft simulation scenario from a seed: the cluster size, the faults and the final checks."""
+
+from collections.abc import Collection
+from contextlib import ExitStack
+from unittest.mock import patch
+
+from lxdnode.raft.consensus import install_snapshot, message_checks
+from lxdnode.raft.storage import framing
+from tests.harness.raft.membership_churn import MembershipChurn
+from tests.harness.raft.nemesis import Nemesis
+from tests.harness.raft.simulation import Simulation
+from tests.harness.raft.transactions import increment_counter
+
+MAX_VOTERS = 7
+SECONDS = 7.0
+CHUNK = 1024  # Bytes. Small enough that a snapshot transfer outlasts an election.
+
+_OTHERS = ("pre_vote", "aligned", "votes_are_durable", "acks_are_durable", "answer_what_was_compared")
+_MORE = ("own_entries_are_durable", "reads_are_confirmed", "lost_votes_are_demoted", "starts_hear_the_others")
+_COMMITS = ("own_terms_commit", "commit_what_was_compared", "removals_are_committed")
+_SNAPSHOTS = ("who_lacks_the_log_answers", "transfers_go_on", "the_log_waits")
+_DISKS = ("failed_syncs_end", "full_disks_refuse", "starts_renew", "torn_ends_are_cut", "holes_are_torn")
+RULES = (*message_checks.NAMES, *_OTHERS, *_MORE, *_COMMITS, *_SNAPSHOTS, *_DISKS)
+"""The names of the safety rules that `off` can disable."""
+
+
+def run_scenario(
+    seed: int,
+    members: int | None = None,
+    off: Collection[str] = (),
+    *,
+    only: Collection[str] = (),
+    simple: bool = False,
+) -> Simulation:
+    """Run the scenario of a seed and check that the cluster recovers.
+
+    Unless `simple` is set, a third of the seeds lose stores and another third also change the membership. In a tenth,
+    syncs fail. `only` restricts the kinds of fault.
+
+    Raises:
+        Broken: An invariant was violated.
+        Diverged: A member's state diverged.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(install_snapshot, "CHUNK", CHUNK))
+        if "holes_are_torn" in off:
+            stack.enter_context(patch.object(framing, "_lacks_sector", lambda data, offset: False))
+        return _run_scenario(Simulation(seed, off=off), members, only, simple)
+
+
+def _run_scenario(world: Simulation, members: int | None, only: Collection[str], simple: bool) -> Simulation:
+    seed = world.seed
+    failing = "fail_syncs" in only or (seed % 10 == 9 and not only)
+    count = members or world.rng.choice([3, 3, 3, 5, 7])
+    voters = min(count - 1 + count % 2, MAX_VOTERS)
+    world.bootstrap(count, voters)
+    if simple or seed % 3 == 0:
+        Nemesis(world, failing=failing, only=only).run(SECONDS)
+        _depend_on_lagging_voter(world)
+        world.settle()
+    else:
+        turnover = MembershipChurn(world, voters)
+        changing = turnover if seed % 3 == 1 and count < 10 else None
+        Nemesis(world, damage=True, failing=failing, turnover=changing, only=only).run(SECONDS)
+        world.settle(at_rest=lambda: not turnover.wanted)
+    return world
+
+
+def _depend_on_lagging_voter(world: Simulation) -> None:
+    """Make the quorum depend on a lagging voter with a slow disk.
+
+    Its snapshot transfer outlasts an election, and nothing can be committed until it completes.
+    """
+    world.end_faults()
+    world.run(4.0)  # Let the faults in progress end.
+    world.require(world.run(20.0, lambda: world.leader() is not None), "nobody leads")
+    leader = world.leader()
+    assert leader is not None
+    voters = leader.running.journal.members.voters
+    late, *spared = world.rng.sample([n for n in voters if n != leader.number], len(voters) // 2 + 1)
+    world.kill(late)
+    for _ in range(3 * world.limits.snapshot_entries):
+        world.commit(leader.number, increment_counter(leader.running.state, leader.number, "away"))
+    for number in spared:
+        world.kill(number)
+    world.members[late].disk.slowness = 150.0
+    world.start(late)
+    world.commit(leader.number, increment_counter(leader.running.state, leader.number, "back"), 60.0)

@@ -1,0 +1,126 @@
+"""Operations and events across members, including when a member crashes."""
+
+import json
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.operations.operations import parse_id
+from tests.harness.daemons import Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", autouse=True)
+def container(cluster: Cluster, image: bytes) -> str:
+    """A running container on the third member."""
+    fingerprint = cluster[3].call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    source = {"type": "image", "fingerprint": fingerprint}
+    cluster[1].call("POST", "/1.0/containers?target=m3", {"name": "worker", "source": source})
+    cluster[1].put("/1.0/containers/worker/state", {"action": "start"})
+    return "worker"
+
+
+@pytest.fixture
+def monitor(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
+    """The file to which `lxc monitor` on the first member writes."""
+    out = tmp_path / "events"
+    assert cluster[1].host is not None
+    with out.open("wb") as file:
+        running = subprocess.Popen(
+            [*cluster[1].host.enter, "lxc", "monitor", "--format", "json"], env=cluster[1].environment, stdout=file
+        )
+        # The monitor is connected once it has received an event.
+        within(
+            10, "the monitor hears", lambda: cluster[1].get("/1.0/operations") is not None and _poke(cluster[1], out)
+        )
+        yield out
+        running.kill()
+        running.wait()
+
+
+def _poke(member: Daemon, out: Path) -> bool:
+    """Trigger an event and return whether the monitor has received any."""
+    member.patch("/1.0/containers/worker", {"config": {"user.poke": str(time.monotonic())}})
+    return out.stat().st_size > 0
+
+
+def received_events(out: Path) -> list[dict]:  # type: ignore[type-arg]
+    """Return the events that the monitor has written completely."""
+    return [json.loads(line) for line in out.read_text().splitlines() if line.endswith("}")]
+
+
+def begin(through: Daemon, *command: str) -> str:
+    """Start a command in the container and return the URL of its operation."""
+    body = {"command": list(command), "wait-for-websocket": False, "interactive": False, "environment": {}}
+    status, headers, data = through.request("POST", "/1.0/containers/worker/exec", body)
+    assert status == 202, data
+    return headers["location"]
+
+
+def test_operation_id_names_its_member_and_resolves_everywhere(cluster: Cluster) -> None:
+    url = begin(cluster[1], "sleep", "3")
+    number, _incarnation = parse_id(url.rpartition("/")[2]) or (0, 0)
+    assert number == 3
+    for member in cluster.members:
+        assert member.get(url)["description"] == "Executing command"
+        assert url in member.get("/1.0/operations")["running"]
+    assert cluster[2].get(f"{url}/wait")["metadata"]["return"] == 0
+
+
+def test_monitor_receives_events_from_all_members(cluster: Cluster, monitor: Path) -> None:
+    url = begin(cluster[2], "true")
+    id = url.rpartition("/")[2]
+
+    def ends() -> list[dict]:  # type: ignore[type-arg]
+        return [
+            event
+            for event in received_events(monitor)
+            if event["metadata"].get("id") == id and event["metadata"]["status_code"] == 200
+        ]
+
+    within(5, "the end is heard", ends)
+    cluster[2].put("/1.0/containers/worker/state", {"action": "freeze"})
+    cluster[2].put("/1.0/containers/worker/state", {"action": "unfreeze"})
+
+    def actions() -> list[str]:
+        return [event["metadata"]["action"] for event in received_events(monitor) if event["type"] == "lifecycle"]
+
+    within(5, "lifecycle events are heard", lambda: "container-resumed" in actions())
+    assert actions().count("container-paused") == actions().count("container-resumed") == 1
+
+
+def test_operations_of_crashed_member_fail(cluster: Cluster, monitor: Path) -> None:
+    cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
+    url = begin(cluster[2], "sleep", "100")
+    id = url.rpartition("/")[2]
+    within(
+        5,
+        "the operation is heard",
+        lambda: any(event["metadata"].get("id") == id for event in received_events(monitor)),
+    )
+    cluster[3].kill()
+
+    def failure() -> str:
+        return next(
+            (
+                event["metadata"]["err"]
+                for event in received_events(monitor)
+                if event["metadata"].get("id") == id and event["metadata"]["status_code"] == 400
+            ),
+            "",
+        )
+
+    assert within(15, "its failure is heard", failure) == "member m3 restarted or went offline"
+    # One for the disconnect, one for the failed reconnect.
+    assert cluster[1].output().count("cannot receive events") <= 2
+    leader = cluster.leader()
+    within(5, "it is told", lambda: leader.output().count("a member is offline") == 1)
+    cluster[3].start().wait_ready()
+    within(5, "its return is told", lambda: "a member is online again" in leader.output())
+    within(10, "the new start is known", lambda: cluster[1].get(url)["status"] == "Failure")
+    for member in cluster.members:
+        assert member.get(f"{url}/wait")["err"] in ("member m3 restarted or went offline", "the daemon was restarted")

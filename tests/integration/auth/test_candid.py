@@ -1,0 +1,249 @@
+"""Candid (macaroon) authentication."""
+
+import json
+import os
+import time
+from base64 import b64encode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from macaroonbakery import bakery
+from pymacaroons.serializers.json_serializer import JsonSerializer
+
+from lxdnode.node.tls.keypair import generate, save
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.fakes import candid as fake_candid
+from tests.harness.fakes.candid import FakeCandid
+from tests.harness.monitor import Monitor
+from tests.harness.namespaces import Host, run
+from tests.integration.conftest import host_of
+
+USERS = {"alice@example": "secret", "eve@elsewhere": "guess"}
+KEYS = ("candid.api.url", "candid.api.key", "candid.domains", "candid.expiry", "core.macaroon.endpoint")
+
+
+@pytest.fixture
+def candid(cluster: Cluster) -> Iterator[FakeCandid]:
+    """A Candid server that the cluster trusts."""
+    with fake_candid.serve(host_of(cluster[1]), USERS) as made:
+        configure(cluster[1], **{"candid.api.url": made.url, "candid.api.key": made.public_key})
+        yield made
+        configure(cluster[1], **dict.fromkeys(KEYS, ""))
+
+
+def configure(member: Daemon, **config: str) -> None:
+    member.patch("/1.0", {"config": config})
+
+
+def ask(member: Daemon, path: str, *headers: str, method: str = "GET") -> tuple[int, Any]:
+    """Send a bakery request without a client certificate and return the status and the body."""
+    given = ("Bakery-Protocol-Version: 3", "X-LXD-authenticated: true", *headers)
+    options = [word for header in given for word in ("-H", header)]
+    shown = run(
+        *host_of(member).enter,
+        "curl", "-sk", "-m", "20", "-X", method, "-w", "\n%{http_code}", *options, f"https://{member.address}{path}",
+    )  # fmt: skip
+    body, _newline, status = shown.rpartition("\n")
+    return int(status), json.loads(body)
+
+
+def log_in(member: Daemon, candid: FakeCandid, name: str) -> str:
+    """Log in at a member and return the resulting Cookie header."""
+    status, answer = ask(member, "/1.0")
+    assert (status, answer["Code"]) == (401, "macaroon discharge required")
+    candid.log_in(name, candid.users[name])
+    return cookie(discharged(candid, answer, f"token of {name}"))
+
+
+def discharged(candid: FakeCandid, answer: Any, token: str) -> list[Any]:
+    """Return the macaroon of a response together with its discharge."""
+
+    def get(caveat: Any, payload: bytes) -> Any:
+        fields = {
+            "id64": b64encode(caveat.caveat_id_bytes).decode(),
+            "caveat64": b64encode(payload).decode(),
+            "token": token,
+        }
+        return bakery.Macaroon.from_dict(candid.discharge(fields)[1]["Macaroon"])
+
+    found: list[Any] = bakery.discharge_all(bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]), get)
+    return found
+
+
+def add_remote(member: Daemon, password: str = "secret") -> None:
+    """Add a member as the remote `corp` with Candid authentication. `lxc` prompts for the password first."""
+    add = ("remote", "add", "corp", f"https://{member.address}", "--accept-certificate", "--auth-type=candid")
+    member.lxc(*add, stdin=f"{password}\nalice@example\n".encode())
+
+
+def cookie(macaroons: list[Any]) -> str:
+    text = json.dumps([json.loads(one.serialize(JsonSerializer())) for one in macaroons])
+    return f"Cookie: macaroon-auth={b64encode(text.encode()).decode()}"
+
+
+@pytest.mark.extension("macaroon_authentication", "candid_authentication", "candid_config_key")
+def test_lxc_logs_in_with_password(cluster: Cluster, cluster_fingerprint: str, candid: FakeCandid) -> None:
+    with pytest.raises(AssertionError, match="invalid credentials"):
+        add_remote(cluster[2], "wrong")
+    add_remote(cluster[2])
+    assert b"auth: trusted" in cluster[2].lxc("info", "corp:").stdout
+    cluster[2].lxc("launch", cluster_fingerprint, "corp:by-login", "--target", "m1")
+    assert cluster[2].lxc("exec", "corp:by-login", "--", "echo", "hello").stdout == b"hello\n"
+    cluster[2].lxc("delete", "--force", "corp:by-login")
+    authors = {
+        one["author"] for one in cluster[3].get("/internal/history?object=/1.0/containers/by-login&since=0")["entries"]
+    }
+    assert "login:alice@example" in authors
+    cluster[2].lxc("remote", "remove", "corp")
+
+
+def test_lxc_logs_in_with_browser(cluster: Cluster, candid: FakeCandid, tmp_path: Path) -> None:
+    candid.by_browser = True
+    browser = tmp_path / "xdg-open"
+    browser.write_text('#!/bin/sh\nexec curl -s "$1&username=alice%40example&password=secret"\n')
+    browser.chmod(0o755)
+    cluster[3].extra["PATH"] = f"{tmp_path}:{os.environ['PATH']}"
+    add = ("remote", "add", "corp", f"https://{cluster[3].address}", "--accept-certificate", "--auth-type=candid")
+    cluster[3].lxc(*add, "--domain", "example")
+    assert b"auth: trusted" in cluster[3].lxc("info", "corp:").stdout
+    assert ["domain=example" in page for page in candid.visited] == [True]
+    cluster[3].lxc("remote", "remove", "corp")
+
+
+def test_login_is_valid_on_all_members_but_not_other_servers(
+    cluster: Cluster, server: Daemon, candid: FakeCandid
+) -> None:
+    login = log_in(cluster[1], candid, "alice@example")
+    for member in cluster.members:
+        status, shown = ask(member, "/1.0", login)
+        assert (status, shown["metadata"]["auth"]) == (200, "trusted")
+        assert shown["metadata"]["auth_methods"] == ["tls", "candid"]
+    configure(server, **{"candid.api.url": candid.url, "candid.api.key": candid.public_key})
+    assert ask(server, "/1.0", login)[0] == 401
+    configure(server, **dict.fromkeys(KEYS, ""))
+    assert ask(server, "/1.0", login)[0] == 403
+    [shown] = [line for line in cluster[1].command("store", "dump").stdout.splitlines() if b"candid.secret" in line]
+    assert json.loads(shown)["value"] == "(hidden)"
+
+
+def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tmp_path: Path) -> None:
+    pair = generate()
+    save(tmp_path, "client", pair)
+    cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+    shown = ["--cert", str(tmp_path / "client.crt"), "--key", str(tmp_path / "client.key")]
+    for member in cluster.members:
+        words = [*host_of(member).enter, "curl", "-sk", *shown, f"https://{member.address}/1.0"]
+        assert json.loads(run(*words))["metadata"]["auth"] == "trusted"
+        assert json.loads(run(*words, "-H", "Bakery-Protocol-Version: 3"))["metadata"]["auth"] == "untrusted"
+    cluster[1].delete(f"/1.0/certificates/{pair.fingerprint}")
+
+
+def test_legacy_macaroon_endpoint_fetches_public_key(server: Daemon) -> None:
+    with fake_candid.serve(Host(host_of(server).namespace, "127.0.0.1"), USERS) as near:
+        configure(server, **{"core.macaroon.endpoint": near.url})
+        status, shown = ask(server, "/1.0", log_in(server, near, "eve@elsewhere"))
+        assert (status, shown["metadata"]["auth_methods"]) == (200, ["tls", "candid", "macaroons"])
+    configure(server, **dict.fromkeys(KEYS, ""))
+
+
+@pytest.mark.parametrize("version", ["0", "-1"])
+def test_invalid_bakery_version_still_gets_challenge(cluster: Cluster, candid: FakeCandid, version: str) -> None:
+    words = ["curl", "-sk", "-w", "%{http_code}", "-o", "/dev/null", "-H", "X-LXD-authenticated: true"]
+    words += ["-H", f"Bakery-Protocol-Version: {version}", f"https://{cluster[1].address}/1.0"]
+    assert run(*host_of(cluster[1]).enter, *words) == "401"
+
+
+def test_undischarged_or_forged_macaroon_is_rejected(cluster: Cluster, candid: FakeCandid) -> None:
+    _status, answer = ask(cluster[1], "/1.0")
+    undischarged = cookie([bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]).macaroon])
+    for header in (undischarged, "Cookie: macaroon-auth=e30=", "Cookie: macaroon-auth=W1tbMV1dXQ==", "Macaroons: x"):
+        for method in ("GET", "POST"):
+            assert ask(cluster[2], "/1.0/containers", header, method=method)[0] == 401
+    status, shown = ask(cluster[1], "/1.0", "X-LXD-authenticated;")
+    assert status == 401 or shown["metadata"]["auth"] == "untrusted"
+    candid.log_in("eve@elsewhere", "guess")
+    eve = discharged(candid, answer, "token of eve@elsewhere")
+    eve[0].add_first_party_caveat("declared username alice@example")
+    assert ask(cluster[1], "/1.0", cookie(eve))[0] == 401
+
+
+@pytest.mark.extension("candid_config")
+def test_domains_and_expiry_are_enforced(cluster: Cluster, candid: FakeCandid) -> None:
+    configure(cluster[1], **{"candid.domains": "example, other", "candid.expiry": "6"})
+    assert ask(cluster[1], "/1.0", log_in(cluster[1], candid, "eve@elsewhere"))[0] == 401
+    login, begun = log_in(cluster[2], candid, "alice@example"), time.monotonic()
+    assert ask(cluster[2], "/1.0", login)[0] == 200
+    within(9, "the login ends", lambda: ask(cluster[2], "/1.0", login)[0] == 401)
+    assert time.monotonic() - begun > 4
+
+
+def test_candid_config_change_ends_logins_and_event_streams(cluster: Cluster, candid: FakeCandid) -> None:
+    login = log_in(cluster[1], candid, "alice@example")
+    add_remote(cluster[2])
+    with Monitor(cluster[2], "logging", lambda: touch(cluster[2]), "corp:") as monitor:
+        touch(cluster[1])
+        time.sleep(0.5)
+        assert not monitor.has_ended  # Unrelated settings do not end the login.
+        configure(cluster[3], **{"candid.domains": "example"})
+        within(5, "nobody listens any more", lambda: monitor.has_ended)
+    assert ask(cluster[1], "/1.0", login)[0] == 401
+    cluster[2].lxc("remote", "remove", "corp")
+
+
+def touch(member: Daemon) -> None:
+    """Change a setting twice to produce log events."""
+    for hosts in ("nothing", ""):
+        configure(member, **{"core.proxy_ignore_hosts": hosts})
+
+
+def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: FakeCandid) -> None:
+    # Packets to this address are dropped silently.
+    configure(cluster[1], **{"candid.api.url": "https://10.94.0.77", "candid.api.key": ""})
+    begun = time.monotonic()
+    status, answer = ask(cluster[1], "/1.0")
+    assert (status, answer["error_code"]) == (503, 503)
+    assert "https://10.94.0.77" in answer["error"] and "Login is unavailable" in answer["error"]
+    assert time.monotonic() - begun < scaled_timeout(8)
+    begun = time.monotonic()
+    assert ask(cluster[1], "/1.0")[0] == 503
+    assert time.monotonic() - begun < scaled_timeout(2)
+
+
+@pytest.mark.parametrize(
+    ("config", "words"),
+    [
+        ({"candid.api.url": "http://192.0.2.1", "candid.api.key": ""}, "set candid.api.key"),
+        ({"core.macaroon.endpoint": "example"}, "value must be a URL"),
+        ({"candid.api.key": "bm9uZQ=="}, "wrong length for key"),
+        ({"candid.expiry": "0"}, "greater than '0'"),
+    ],
+)
+def test_invalid_candid_config_is_rejected(cluster: Cluster, config: dict[str, str], words: str) -> None:
+    with pytest.raises(ApiError, match=words) as refused:
+        configure(cluster[1], **config)
+    assert refused.value.code == 400
+    assert not set(KEYS) & set(cluster[2].get("/1.0")["config"])
+
+
+def test_replaced_candid_server_grants_no_access(server: Daemon) -> None:
+    """The settings change while a challenge for the old server is being prepared."""
+    with (
+        fake_candid.serve(Host(host_of(server).namespace, "127.0.0.1"), USERS) as former,
+        ThreadPoolExecutor() as threads,
+    ):
+        former.key_delay = 2.0
+        url = former.url.replace("127.0.0.1", "localhost")  # A name whose key the server does not know yet.
+        configure(server, **{"core.macaroon.endpoint": url})
+        asked = threads.submit(ask, server, "/1.0")
+        assert former.asked.wait(20)
+        key = str(bakery.generate_key().public_key)
+        configure(server, **{"candid.api.url": "https://192.0.2.1", "candid.api.key": key})
+        status, answer = asked.result()
+        former.log_in("alice@example", "secret")
+        shown = cookie(discharged(former, answer, "token of alice@example")) if status == 401 else "Cookie: none"
+        assert ask(server, "/1.0", shown)[0] == 401
+        assert (status, answer["error"]) == (503, "The login configuration has just changed: try again")
+    configure(server, **dict.fromkeys(KEYS, ""))

@@ -1,0 +1,182 @@
+"""A first member whose server key is also the cluster key, as older versions left it."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.tls import keypair
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.integration.conftest import POOL, PREFIX, host_of
+
+pytestmark = pytest.mark.slow
+
+OLDER = """
+from lxdnode.node import cli
+from lxdnode.node.server.endpoints import Endpoints
+async def nothing(*_arguments):
+    pass
+Endpoints.replace_member_keypair = Endpoints.rotate_shared_key = nothing
+cli.main()
+"""
+_ASK = """
+import http.client, json, ssl, sys
+context = ssl._create_unverified_context()
+context.load_cert_chain(sys.argv[2] + "/cluster.crt", sys.argv[2] + "/cluster.key")
+connection = http.client.HTTPSConnection(sys.argv[1], context=context)
+connection.request("GET", "/1.0")
+print(json.load(connection.getresponse())["metadata"]["auth"])
+"""
+_CONNECT = """
+import json, msgspec, select, socket, ssl, sys
+context = ssl._create_unverified_context()
+context.load_cert_chain(sys.argv[2] + "/cluster.crt", sys.argv[2] + "/cluster.key")
+def connect(protocol="http/1.1"):
+    context.set_alpn_protocols([protocol])
+    return context.wrap_socket(socket.create_connection(sys.argv[1].split(":"), 5))
+def wait(meanwhile=lambda: None):
+    print("connected", flush=True)
+    while not select.select([sys.stdin], [], [], 0.3)[0]:
+        meanwhile()
+"""
+_HELD_BODY = """
+link, body = connect(), json.dumps({"name": "marker"}).encode()
+link.sendall(b"POST /1.0/profiles HTTP/1.1\\r\\nHost: x\\r\\nContent-Length: %d\\r\\n\\r\\n" % len(body))
+wait()
+link.sendall(body)
+print(link.recv(4096).split()[1].decode())
+"""
+_TOKEN = """
+from lxdnode.api.auth import REQUESTOR_HEADER
+link, body = connect(), json.dumps({"source": {"mode": "push", "fingerprint": "a" * 64}})
+lines = ["POST /1.0/images HTTP/1.1", "Host: x", REQUESTOR_HEADER + ": unix:0"]
+lines += [f"Content-Length: {len(body)}", "", body]
+link.sendall("\\r\\n".join(lines).encode())
+assert b" 202 " in link.recv(4096)
+wait()
+"""
+_RAFT = """
+from contextlib import suppress
+from lxdnode.raft.transport import encode
+link = connect("lxd-node-raft/1")
+def send(message):
+    with suppress(OSError):
+        link.sendall(encode(message))
+if hello := link.recv(4096):
+    send(msgspec.msgpack.decode(hello[4:]))
+wait(lambda: send({"type": "stale", "term": 0}))
+send({"type": "stale", "term": 1000})
+with suppress(OSError):
+    link.recv(4096)
+"""
+
+
+@pytest.fixture
+def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """A just-upgraded first member, which cannot replace its key because the second is offline."""
+    made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "k")
+    first, program = made[1], made[1].program
+    first.program = [sys.executable, "-c", OLDER]
+    try:
+        made.start().form(storage_pools=[POOL])
+        made[2].terminate()
+        first.terminate()
+        first.program = program
+        first.start().wait_ready()
+        within(10, "it has tried", lambda: "own key is still the cluster's" in first.output())
+        yield made
+    finally:
+        made.stop()
+
+
+def _auth_of_second(two: Cluster) -> str:
+    """Return the `auth` status that the first member gives the second when it presents the cluster key."""
+    return subprocess.check_output(
+        [*host_of(two[2]).enter, sys.executable, "-c", _ASK, two[1].address, two[2].directory], text=True
+    ).strip()
+
+
+def test_force_removed_member_cannot_impersonate_first_member(two: Cluster) -> None:
+    """Regression: replacing the cluster key must not make the old shared key look private."""
+    two[1].delete("/1.0/cluster/members/m2?force=1")
+    within(10, "the removed one is a stranger", lambda: _auth_of_second(two) == "untrusted")
+
+
+def test_member_key_is_replaced_even_after_cluster_key_changed(two: Cluster) -> None:
+    first, pair = two[1], keypair.generate()
+    body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
+    first.put("/1.0/cluster/certificate", body)
+    first.terminate()
+    first.start().wait_ready()
+    first.delete("/1.0/cluster/members/m2?force=1")
+    within(10, "the removed one is a stranger", lambda: _auth_of_second(two) == "untrusted")
+
+
+@contextmanager
+def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
+    """Connect with the shared key, remove the second member, and resume `script` after the block.
+
+    The yielded list then receives the script's output.
+    """
+    argv = [*host_of(two[2]).enter, sys.executable, "-c", _CONNECT + script, two[1].address, str(two[2].directory)]
+    said: list[str] = []
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
+        assert second.stdout and second.stdout.readline() == "connected\n"
+        two[1].delete("/1.0/cluster/members/m2?force=1")
+        within(10, "the removed one is a stranger", lambda: _auth_of_second(two) == "untrusted")
+        yield said
+        said += second.communicate(timeout=20)[0].split()
+
+
+def test_request_started_with_revoked_key_is_rejected(two: Cluster) -> None:
+    with _across_the_removal(two, _HELD_BODY) as said:
+        pass
+    assert said == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
+
+
+def test_token_is_revoked_with_key_whatever_requestor_it_names(two: Cluster) -> None:
+    with _across_the_removal(two, _TOKEN):
+        within(5, "it is withdrawn", lambda: not two[1].get("/1.0/operations").get("running"))
+
+
+def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
+    """No connection from the real member would ever replace such a connection."""
+    with _across_the_removal(two, _RAFT):
+        pass
+    time.sleep(1)
+    assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000
+
+
+def test_failed_key_write_does_not_crash_daemon(two: Cluster) -> None:
+    (two[1].directory / "server.new.new").symlink_to("/dev/full")
+    two[1].delete("/1.0/cluster/members/m2?force=1")
+    within(10, "it has tried", lambda: "No space left on device" in two[1].output())
+    two[1].post("/1.0/profiles", {"name": "marker"})
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_same_key_pair_cannot_serve_member_and_cluster(directory: Path, order: int) -> None:
+    """Otherwise a forced removal would replace only the cluster's copy, and allow impersonation."""
+    pair, two = keypair.generate(), Cluster(directory / f"both{order}", 2, PREFIX + "k")
+    earlier, later = [
+        ("/internal/certificate", {"certificate": pair.certificate, "key": pair.key}),
+        ("/1.0/cluster/certificate", {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}),
+    ][::order]
+    try:
+        two.start().form(storage_pools=[POOL])
+        two[1].put(*earlier)
+        status = two[1].request("PUT", *later)[0]
+        within(10, "the second has it", lambda: _cluster_key(two[2]) == _cluster_key(two[1]))
+        two[2].terminate()
+        two[1].delete("/1.0/cluster/members/m2?force=1")
+        assert (_auth_of_second(two), status) == ("untrusted", 400)
+    finally:
+        two.stop()
+
+
+def _cluster_key(member: Daemon) -> str:
+    return (member.directory / "cluster.key").read_text()

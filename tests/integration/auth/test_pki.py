@@ -1,0 +1,86 @@
+"""PKI mode: only clients and members with a certificate from the CA can become trusted."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.tls.keypair import KeyPair, generate
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+from tests.harness.certificates import authority, issued
+from tests.harness.daemons import PASSWORD, Cluster, Daemon
+from tests.integration.api.test_server import curl
+from tests.integration.conftest import PREFIX
+
+pytestmark = pytest.mark.slow
+
+
+def install_pair(folder: Path, who: str, pair: KeyPair, signer: KeyPair) -> None:
+    """Install a key pair and the CA certificate for a client or a server."""
+    folder.mkdir(mode=0o711, parents=True, exist_ok=True)
+    for name, text in (("crt", pair.certificate), ("key", pair.key), ("ca", signer.certificate)):
+        (folder / f"{who}.{name}").write_text(text)
+
+
+@pytest.fixture
+def signer() -> KeyPair:
+    """The CA."""
+    return authority()
+
+
+@pytest.fixture
+def guarded(directory: Path, signer: KeyPair) -> Iterator[Daemon]:
+    """A server whose certificate was issued by the CA."""
+    made = Cluster(directory / "k", 1, PREFIX + "k", "10.99.0")
+    try:
+        install_pair(made[1].directory, "server", issued(signer, made[1].address.partition(":")[0]), signer)
+        made.start()
+        made[1].patch("/1.0", {"config": {"core.https_address": made[1].address, "core.trust_password": PASSWORD}})
+        yield made[1]
+    finally:
+        made.stop()
+
+
+@pytest.mark.extension("auth_pki")
+def test_only_ca_signed_client_can_add_itself(guarded: Daemon, signer: KeyPair) -> None:
+    conf, url = Path(guarded.environment["LXD_CONF"]), f"https://{guarded.address}"
+    install_pair(conf, "client", generate(), signer)
+    refused = guarded.lxc("remote", "add", "self", url, "--password", PASSWORD, check=False)
+    assert refused.returncode and guarded.get("/1.0/certificates") == []
+    install_pair(conf, "client", issued(signer), signer)
+    wrong = guarded.lxc("remote", "add", "self", url, "--password", "guess", check=False)
+    assert wrong.returncode and guarded.get("/1.0/certificates") == []  # A signature alone does not grant trust.
+    guarded.lxc("remote", "add", "self", url, "--password", PASSWORD)  # There is no fingerprint prompt.
+    assert b"auth: trusted" in guarded.lxc("info", "self:").stdout
+    install_pair(conf, "client", issued(authority()), signer)
+    assert b"auth: untrusted" in guarded.lxc("info", "self:").stdout
+
+
+def test_joiner_needs_ca_signature_as_well_as_password(guarded: Daemon, signer: KeyPair, tmp_path: Path) -> None:
+    """Regression: a joiner's key becomes trusted, so a rejected client could gain full access by joining."""
+    guarded.put("/1.0/cluster", {"server_name": "first", "enabled": True})
+    joiner = json.dumps({"name": "second", "address": "second:8443", "password": PASSWORD, "level": SCHEMA_VERSION})
+    url, files = f"https://{guarded.address}", (tmp_path / "client.crt", tmp_path / "client.key")
+    for pair, status in ((generate(), 403), (issued(signer, expired=True), 403), (issued(signer), 200)):
+        install_pair(tmp_path, "client", pair, signer)
+        accepted = curl(guarded, "-d", joiner, f"{url}/internal/cluster/accept", pair=files)[0]
+        assert (accepted, curl(guarded, f"{url}/1.0/profiles", pair=files)[0]) == (status, status)
+
+
+def test_server_without_ca_cannot_join(directory: Path, signer: KeyPair) -> None:
+    """It would trust any client with the password and forward that client's requests."""
+    two = Cluster(directory / "two", 2, PREFIX + "l", "10.99.1")
+    try:
+        for member in two.members:
+            install_pair(member.directory, "server", issued(signer, member.address.partition(":")[0]), signer)
+        (two[2].directory / "server.ca").unlink()
+        two.start()[1].bootstrap()
+        with pytest.raises(AssertionError, match="The cluster has a CA, and m2 has none"):
+            two.join(two[2])
+        two[2].stop()
+        (two[2].directory / "cluster.ca").write_text(signer.certificate)
+        two.join(two[2].start().wait_ready())
+        assert len(two[2].get("/1.0/cluster/members")) == 2
+    finally:
+        two.stop()

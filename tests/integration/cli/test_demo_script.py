@@ -1,0 +1,53 @@
+"""The demo cluster of `scripts/run`."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import Daemon
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[3]
+NAMESPACES = Path("/run/netns")
+
+
+def demo(directory: Path, *options: str) -> str:
+    argv = [sys.executable, "-m", "scripts.demo", "--dir", str(directory), *options]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=240)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_demo_cluster_restarts_with_its_containers(directory: Path) -> None:
+    place = directory / "demo"
+    bystander = subprocess.Popen(["sleep", "300"], env={**os.environ, "LXD_DIR": str(place / "m1")})
+    try:
+        for _ in range(2):
+            assert demo(place, "--members", "3").count("RUNNING") == 3
+            demo(place, "--stop")
+        assert bystander.poll() is None
+    finally:
+        bystander.kill()
+        bystander.wait()
+        demo(place, "--stop")
+
+
+def test_stop_leaves_another_demo_running(directory: Path) -> None:
+    running, other = directory / "running", directory / "other"
+    before = set(NAMESPACES.glob("lxdnode*"))
+    try:
+        output = demo(running, "--members", "2")
+        assert output.count("RUNNING") == 2
+        namespace = Path(re.findall(r"--net=(\S+)", output)[0])
+        assert namespace not in before
+        demo(other, "--stop")
+        assert namespace.exists()
+        assert Daemon(running / "m1").lxc("exec", "demo2", "hostname").stdout == b"demo2\n"
+    finally:
+        demo(running, "--stop")
+    assert not namespace.exists()

@@ -1,0 +1,220 @@
+"""Concurrent and interrupted joins: member lists agree afterwards, and a retry succeeds."""
+
+import os
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.integration.conftest import POOL, host_of
+
+pytestmark = pytest.mark.slow
+ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}
+
+
+def founded(directory: Path, count: int) -> Iterator[Cluster]:
+    """Yield `count` servers, the first of which is a one-member cluster with a pool."""
+    made = Cluster(directory, count, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    try:
+        made.start()
+        first = made[1]
+        first.bootstrap(storage_pools=[POOL])
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture
+def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """A one-member cluster and a server to join it."""
+    yield from founded(directory / tmp_path.name[-8:], 2)
+
+
+@pytest.fixture
+def eleven(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """A one-member cluster and ten servers to join it."""
+    yield from founded(directory / tmp_path.name[-8:], 11)
+
+
+def join_at_once(cluster: Cluster, joiners: list[Daemon]) -> None:
+    """Join servers concurrently and assert that all succeed."""
+    failures: list[str] = []
+
+    def join(joiner: Daemon) -> None:
+        try:
+            joiner.put("/1.0/cluster", cluster.join_request(joiner))
+        except (ApiError, OSError) as error:
+            failures.append(f"{joiner.name}: {error}")
+
+    threads = [threading.Thread(target=join, args=(joiner,)) for joiner in joiners]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert failures == []
+
+
+def names(member: Daemon) -> set[str]:
+    return {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
+
+
+def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
+    join_at_once(eleven, eleven.members[1:])
+    everybody = {member.name for member in eleven.members}
+    for member in eleven.members:
+        within(10, "everybody is seen", lambda member=member: names(member) == everybody)
+        assert set(member.get("/1.0/storage-pools/default")["locations"]) == everybody
+    within(15, "three vote", lambda: sum(votes(eleven[1])) == 3)
+
+
+def votes(member: Daemon) -> list[bool]:
+    return [one["database"] for one in member.get("/1.0/cluster/members?recursion=1")]
+
+
+@pytest.mark.parametrize("delay", [0.02, 0.1, 0.2, 0.3, 0.45])
+def test_joiner_crash_leaves_clean_server_or_member(two: Cluster, delay: float) -> None:
+    joiner = two[2]
+    wanted = two.join_request(joiner)
+    thread = threading.Thread(target=lambda: attempt(joiner, wanted))
+    thread.start()
+    time.sleep(delay)
+    joiner.kill()
+    thread.join()
+    joiner.start().wait_ready()
+    if not joiner.get("/1.0/cluster")["enabled"]:
+        assert joiner.get("/1.0/storage-pools") == []
+        joiner.put("/1.0/cluster", wanted)
+    for member in (two[1], joiner):
+        within(10, "both see both", lambda member=member: names(member) == {"m1", "m2"})
+    joiner.post("/1.0/profiles", {"name": "through-the-joiner"})
+    assert "/1.0/profiles/through-the-joiner" in two[1].get("/1.0/profiles")
+
+
+def test_member_removes_itself(two: Cluster) -> None:
+    first, leaving = two.members
+    two.join(leaving)
+    assert leaving.command("cluster", "remove", "m2").stdout.decode() == "m2 was removed\n"
+    assert names(first) == {"m1"}
+    within(10, "it is a server of its own", lambda: not leaving.get("/1.0/cluster")["enabled"])
+
+
+def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path) -> None:
+    made = Cluster(directory / tmp_path.name[-8:], 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    try:
+        first, _, third = made.start().form().members
+
+        def voters() -> list[int]:
+            found: list[int] = first.get("/internal/cluster/status")["raft"]["voters"]
+            return found
+
+        within(15, "all vote", lambda: len(voters()) == 3)
+        third.kill()
+        with pytest.raises(ApiError, match="Remove it with force"):
+            first.delete("/1.0/cluster/members/m3")
+        assert {one["phase"] for one in first.get("/internal/cluster/status")["members"]} == {"member"}
+        third.start().wait_ready(30)
+        within(15, "all vote again", lambda: len(voters()) == 3)
+    finally:
+        made.stop()
+
+
+@pytest.mark.parametrize("delay", [0.05, 0.15, 0.3])
+def test_join_survives_leader_crash(two: Cluster, delay: float) -> None:
+    leader, joiner = two[1], two[2]
+    wanted = two.join_request(joiner)
+    thread = threading.Thread(target=lambda: attempt(joiner, wanted))
+    thread.start()
+    time.sleep(delay)
+    leader.kill()
+    time.sleep(0.5)
+    leader.start().wait_ready(30)
+    thread.join()
+    if not joiner.get("/1.0/cluster")["enabled"]:
+        joiner.put("/1.0/cluster", wanted)
+    for member in (leader, joiner):
+        within(15, "both see both", lambda member=member: names(member) == {"m1", "m2"})
+
+
+def attempt(joiner: Daemon, wanted: dict[str, object]) -> None:
+    """Try to join, ignoring failure."""
+    try:
+        joiner.put("/1.0/cluster", wanted)
+    except (ApiError, OSError, ValueError):
+        return
+
+
+def test_member_changes_port_live(two: Cluster) -> None:
+    joiner = two[2]
+    joiner.put("/1.0/cluster", two.join_request(joiner))
+    moved = joiner.address.replace(":8443", ":9443")
+    joiner.patch("/1.0", {"config": {"core.https_address": moved}})
+    shown = two[1].get("/1.0/cluster/members/m2")
+    assert shown["url"] == f"https://{moved}"
+    two[1].kill()
+    two[1].start().wait_ready(30)
+    within(10, "they are linked", lambda: not joiner.get("/internal/cluster/status")["missing"])
+    joiner.post("/1.0/profiles", {"name": "moved"})
+    assert "/1.0/profiles/moved" in two[1].get("/1.0/profiles")
+
+
+def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
+    """Regression: a losing request must not delete the cluster key."""
+    made = Cluster(directory / "twice", 2, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    first, wanted = made[1], {"enabled": True, "server_name": "m1"}
+    refused: list[str] = []
+
+    def found() -> None:
+        try:
+            first.put("/1.0/cluster", wanted)
+        except ApiError as error:
+            refused.append(str(error))
+
+    try:
+        made.start()
+        first.patch("/1.0", {"config": {"core.https_address": first.address, "core.trust_password": PASSWORD}})
+        first.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
+        clients = [threading.Thread(target=found) for _ in range(5)]
+        for client in clients:
+            client.start()
+        for client in clients:
+            client.join()
+        assert len(refused) == 4
+        made.join(made[2])
+        assert names(first) == {"m1", "m2"}
+    finally:
+        made.stop()
+
+
+def test_event_listener_receives_cluster_events_after_join(two: Cluster) -> None:
+    """Otherwise a client that waits for another member's operation would hang."""
+    first, joiner = two.members
+    heard = joiner.directory.with_name("heard")
+    with open(heard, "wb") as output:
+        listener = subprocess.Popen(
+            [*host_of(joiner).enter, "lxc", "monitor", "--type", "operation"], env=joiner.environment, stdout=output
+        )
+    try:
+        within(10, "it listens", lambda: _websockets(joiner))
+        two.join(joiner)
+        within(10, "operations of the other member are heard", lambda: _operation(first) in heard.read_text())
+    finally:
+        listener.kill()
+        listener.wait(10)
+
+
+def _websockets(server: Daemon) -> list[str]:
+    """List the established connections to a server's Unix socket."""
+    shown = subprocess.run([*host_of(server).enter, "ss", "-xH"], capture_output=True, text=True, check=True).stdout
+    return [line for line in shown.splitlines() if str(server.socket) in line and "ESTAB" in line]
+
+
+def _operation(member: Daemon) -> str:
+    """Run an operation on a member and return its ID."""
+    container = {"name": "heard", "source": {"type": "none"}, "devices": ROOT}
+    id: str = member.post("/1.0/containers", container)["id"]
+    member.delete("/1.0/containers/heard")
+    return id

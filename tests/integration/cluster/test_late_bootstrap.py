@@ -1,0 +1,26 @@
+"""A cluster bootstrapped from a used standalone server, whose Raft log predates the cluster."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import Cluster
+from tests.integration.conftest import PREFIX
+
+pytestmark = pytest.mark.slow
+
+
+def test_member_keeps_cluster_key_after_restart(directory: Path, tmp_path: Path) -> None:
+    two = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "l", "10.92.8")
+    try:
+        two.start()
+        for number in range(20):
+            two[1].post("/1.0/profiles", {"name": f"p{number}", "config": {"user.text": "x" * 20_000}})
+        two.form(storage_pools=[{"name": "default", "driver": "dir"}])
+        shown = two[1].get("/1.0")["environment"]["certificate"]
+        two[2].terminate()
+        two[2].start().wait_ready()
+        assert (two[2].directory / "cluster.key").exists()
+        assert two[2].get("/1.0")["environment"]["certificate"] == shown
+    finally:
+        two.stop()

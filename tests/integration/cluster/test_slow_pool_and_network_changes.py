@@ -1,0 +1,128 @@
+"""Slow and retried pool and network changes, which race with the leader's cleanup of abandoned ones."""
+
+import os
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.integration.conftest import BRIDGE, POOL, PREFIX
+
+_HASTY = """
+from lxdnode.node import cli
+from lxdnode.node.cluster_resources import reconciler
+reconciler._FINALIZE_INTERVAL = 0.7
+cli.main()
+"""
+
+
+def _fail_late(directory: Path, *servers: Daemon) -> None:
+    """Make mkfs.btrfs fail slowly on these servers and shorten their reconciliation interval."""
+    tool = directory / "mkfs.btrfs"
+    tool.write_text("#!/bin/sh\nsleep 2; echo the disk is broken >&2; exit 1\n")
+    tool.chmod(0o755)
+    for server in servers:
+        server.program = [sys.executable, "-c", _HASTY]
+        server.extra |= {"PATH": f"{directory}:{os.environ['PATH']}"}
+
+
+def test_pool_that_fails_late_is_not_reported_as_created(directory: Path) -> None:
+    server = Daemon(directory / "slow")
+    _fail_late(directory, server)
+    try:
+        server.start().wait_ready()
+        with pytest.raises(ApiError, match="the disk is broken"):
+            server.post("/1.0/storage-pools", {"name": "p", "driver": "btrfs", "config": {"size": "256MiB"}})
+        assert server.get("/1.0/storage-pools") == []
+    finally:
+        server.stop()
+
+
+@pytest.mark.slow
+def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory: Path) -> None:
+    cluster = Cluster(directory / "cut", 3, PREFIX + "d")
+    _fail_late(directory, *cluster.members)
+    try:
+        cluster.start().form(storage_pools=[POOL])
+        within(15, "all vote", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        leader = cluster.leader()
+        number = 2 if leader is cluster[3] else 3
+        with ThreadPoolExecutor() as threads:
+            answer = threads.submit(cluster[number].post, "/1.0/storage-pools", {"name": "p", "driver": "btrfs"})
+            within(10, "it is begun", lambda: "/1.0/storage-pools/p" in cluster[number].get("/1.0/storage-pools"))
+            cluster.switch.cut(number)
+            within(20, "it is taken back", lambda: "/1.0/storage-pools/p" not in leader.get("/1.0/storage-pools"))
+            cluster.switch.heal(number)
+            with pytest.raises(ApiError, match="was rolled back"):
+                answer.result()
+    finally:
+        cluster.stop()
+
+
+def _repeated(server: Daemon, method: str, path: str, body: object) -> list[int]:
+    """Send a request twice with the same transaction ID and return both statuses."""
+    id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
+    return [server.request(method, path, body, id)[0] for _ in range(2)]
+
+
+def test_retry_of_rolled_back_request_fails(server: Daemon) -> None:
+    pool = {"name": "again", "driver": "dir"}
+    assert _repeated(server, "POST", "/1.0/storage-pools", pool | {"config": {"source": "/proc/none"}}) == [500, 500]
+    assert _repeated(server, "POST", "/1.0/storage-pools", pool) == [201, 200]
+    assert _repeated(server, "PATCH", "/1.0/storage-pools/again", {"config": {"rsync.bwlimit": "1000"}}) == [200, 200]
+    config = {"ipv4.address": "10.97.0.1/24", "ipv6.address": "none", "raw.dnsmasq": "no-such-option"}
+    network = {"name": "again0", "config": config}
+    id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
+    for words in ("bad option", "was rolled back"):
+        within(10, "no such bridge is there", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
+        with pytest.raises(ApiError, match=words):
+            server.call("POST", "/1.0/networks", network, id)
+
+
+def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
+    server.post("/1.0/networks", {"name": "twice0", "config": {"ipv4.address": "none", "ipv6.address": "none"}})
+    found = []
+    for path, key in ("/1.0/networks/twice0", "user.by"), ("/1.0", "core.https_allowed_origin"):
+        id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
+        for _ in range(2):
+            server.call("PATCH", path, {"config": {key: "first"}}, id)
+        server.patch(path, {"config": {key: "later"}})
+        server.request("PATCH", path, {"config": {key: "first"}}, id)
+        found.append(server.get(path)["config"][key])
+    assert found == ["later", "later"]
+
+
+_BUSY = """
+import trio
+from lxdnode.node import cli
+from lxdnode.node.networks.manager import Networks
+make = Networks.ensure_on_host
+async def slowly(self, record):
+    await trio.sleep(8 if record.config.get("dns.domain") == "slow" else 0)
+    return await make(self, record)
+Networks.ensure_on_host = slowly
+cli.main()
+"""
+
+
+@pytest.mark.slow
+def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
+    """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
+    cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"
+    cluster[1].program = [sys.executable, "-c", _BUSY]
+    try:
+        cluster.start().form(networks=[BRIDGE])
+        within(15, "all vote", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        with ThreadPoolExecutor() as threads:
+            answer = threads.submit(cluster[3].patch, path, {"config": {"dns.domain": "slow"}})
+            time.sleep(4.7)  # The request waits five seconds for the first member.
+            cluster.switch.cut(3)
+            with pytest.raises(ApiError) as told:
+                answer.result()
+        assert cluster[2].get(path)["config"]["dns.domain"] == "slow"
+        assert "has started" in str(told.value) and "X-LXD-Node-Transaction" not in str(told.value)
+    finally:
+        cluster.stop()

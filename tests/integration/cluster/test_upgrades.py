@@ -1,0 +1,321 @@
+"""Mixed-version clusters: rolling upgrades and downgrades, and raising the schema version."""
+
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lxdnode.node.tls.keypair import generate
+from lxdnode.node.version import VERSION
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+from tests.harness import versions
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
+from tests.integration.conftest import POOL
+from tests.integration.faults.test_database_corruption_and_full_disk import damage
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def released(directory: Path) -> Path:
+    """The source tree of the last release."""
+    try:
+        return versions.release(directory / "released")
+    except versions.NotInThisClone as error:
+        pytest.skip(str(error))
+
+
+@pytest.fixture(scope="module")
+def coming(directory: Path) -> Path:
+    """The source tree of a simulated release with the next schema version."""
+    return versions.next_release(directory / "coming")
+
+
+def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
+    """Yield servers of one version, the first three of which are the voters of a cluster."""
+    made = Cluster(directory, members, f"lxdv{os.getpid() % 1000}", "10.101.0")
+    for member in made.members:
+        use(member, source)
+    first, *others = made.members[:3]
+    wanted = {
+        "config": {"core.https_address": first.address, "core.trust_password": PASSWORD},
+        "cluster": {"enabled": True, "server_name": first.name},
+        "storage_pools": [POOL],
+    }
+    try:
+        made.start()
+        first.command("init", "--preseed", stdin=json.dumps(wanted).encode())
+        for member in others:
+            made.join(member)
+        within(15, "all vote", lambda: all(one["database"] for one in shown(first).values()))
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture
+def old_three(directory: Path, released: Path) -> Iterator[Cluster]:
+    """Three members of the last release."""
+    yield from founded(directory / "o", released, 3)
+
+
+@pytest.fixture
+def mixed(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """Three members, of which the first has been upgraded."""
+    for made in founded(directory / tmp_path.name[-8:], released, 3):
+        change_to(ROOT, made[1])
+        yield made
+
+
+@pytest.fixture(scope="module")
+def four(directory: Path) -> Iterator[Cluster]:
+    """Three members and a standalone server of the current version."""
+    yield from founded(directory / "n", ROOT, 4)
+
+
+def use(member: Daemon, source: Path) -> None:
+    """Select the version that a member runs from its next start."""
+    member.extra["PYTHONPATH"] = str(source / "src")
+
+
+def end(member: Daemon) -> None:
+    """Stop a daemon as an upgrade does, leaving its containers running."""
+    assert member.process is not None
+    member.signal(signal.SIGTERM)
+    member.process.wait(20)
+
+
+def change_to(source: Path, member: Daemon) -> None:
+    """Restart a member with another version, unless it already runs that version."""
+    if member.extra["PYTHONPATH"] == str(source / "src"):
+        return
+    end(member)
+    use(member, source)
+    member.start().wait_ready(30)
+
+
+def shown(member: Daemon) -> dict[str, Any]:
+    """Return a member's view of all members, by name."""
+    return {one["server_name"]: one for one in member.get("/1.0/cluster/members?recursion=1")}
+
+
+def level(member: Daemon) -> int:
+    found: int = member.get("/internal/cluster/status")["store"]["level"]
+    return found
+
+
+def profiles(member: Daemon) -> set[str]:
+    return {url.rsplit("/", 1)[1] for url in member.get("/1.0/profiles")}
+
+
+def stored(member: Daemon, table: str, name: str) -> dict[str, Any]:
+    """Return a record of a member's database by name."""
+    rows = [json.loads(line) for line in member.command("store", "dump").stdout.splitlines()]
+    return next(row["value"] for row in rows if row["table"] == table and row["value"].get("name") == name)
+
+
+class Writer(threading.Thread):
+    """Background writer that creates profiles through one member.
+
+    `made` lists the acknowledged ones. `wrong` lists failures outside a restart, and errors that do not guarantee that
+    nothing changed.
+    """
+
+    def __init__(self, member: Daemon) -> None:
+        super().__init__(daemon=True)
+        self.member = member
+        self.made: list[str] = []
+        self.wrong: list[str] = []
+        self.restarting = False
+        self.over = threading.Event()
+
+    def run(self) -> None:
+        number = 0
+        while not self.over.wait(0.05):
+            number += 1
+            self._write(f"{self.member.name}-{number}")
+
+    def _write(self, name: str) -> None:
+        excused = self.restarting
+        try:
+            status, _headers, answer = self.member.request("POST", "/1.0/profiles", {"name": name})
+        except (OSError, HTTPException) as error:
+            if not (excused or self.restarting):
+                self.wrong.append(f"{name}: {error!r}")
+            return
+        if status == 201:
+            self.made.append(name)
+        elif status != 503 or b"othing was changed" not in answer or not (excused or self.restarting):
+            self.wrong.append(f"{name}: {status} {answer!r}")
+
+
+@pytest.fixture
+def writers(old_three: Cluster) -> Iterator[dict[str, Writer]]:
+    """One writer per member, by member name."""
+    made = {member.name: Writer(member) for member in old_three.members}
+    for writer in made.values():
+        writer.start()
+    yield made
+    finish(made)
+
+
+def finish(writers: dict[str, Writer]) -> None:
+    for writer in writers.values():
+        writer.over.set()
+    for writer in writers.values():
+        writer.join(60)
+
+
+def test_rolling_upgrade_and_downgrade_under_load(
+    old_three: Cluster, writers: dict[str, Writer], released: Path
+) -> None:
+    for source in (ROOT, released):
+        for member in old_three.members:
+            writer = writers[member.name]
+            writer.restarting = True
+            change_to(source, member)
+            writer.restarting = False
+            before = len(writer.made)
+            within(10, f"{member.name} takes writes again", lambda w=writer, n=before: len(w.made) > n + 5)
+            if source is released:  # Two members of that release take up to 2 s to reconnect, with no observable sign.
+                time.sleep(2)
+        if source is ROOT:
+            assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
+    finish(writers)
+    assert [wrong for writer in writers.values() for wrong in writer.wrong] == []
+    made = {name for writer in writers.values() for name in writer.made}
+    for member in old_three.members:
+        assert made - profiles(member) == set(), "acknowledged, and lost"
+
+
+def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
+    """The upgrade's restart reveals old corruption of the database."""
+    follower = next(one for one in old_three.members[1:] if one is not old_three.leader())
+    old_three[1].post("/1.0/profiles", {"name": "before"})
+    end(follower)
+    damage(follower, "journal")
+    use(follower, ROOT)
+    old_three[1].post("/1.0/profiles", {"name": "meanwhile"})
+    follower.start().wait_ready(30)
+    assert {"before", "meanwhile"} <= profiles(follower)
+    follower.post("/1.0/profiles", {"name": "later"})
+    within(10, "it votes again", lambda: shown(old_three[1])[follower.name]["database"])
+
+
+def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
+    made = Cluster(directory / "j", 2, f"lxdw{os.getpid() % 1000}", "10.101.1")
+    use(made[1], ROOT)
+    use(made[2], released)
+    try:
+        made.start().form(storage_pools=[POOL])
+        assert {one["status"] for one in shown(made[1]).values()} == {"Online"}
+        made[1].post("/1.0/storage-pools/default/volumes/custom?target=m2", {"name": "there"})
+    finally:
+        made.stop()
+
+
+def test_cluster_certificate_cannot_be_replaced_with_older_member(mixed: Cluster) -> None:
+    """The last release does not support a replaced certificate and would be cut off."""
+    pair = generate()
+    body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
+    with pytest.raises(ApiError, match="m2, m3 must be upgraded first"):
+        mixed[1].put("/1.0/cluster/certificate", body)
+
+
+def test_forced_removal_requires_upgraded_members(mixed: Cluster) -> None:
+    """A forced removal replaces the cluster certificate, which would cut off an older member."""
+    first, older, dead = mixed.members
+    dead.kill()
+    within(10, "the two go on", lambda: first.request("POST", "/1.0/profiles", {"name": "before"})[0] < 400)
+    with pytest.raises(ApiError, match=": m2 must be upgraded first"):
+        first.delete("/1.0/cluster/members/m3?force=1")
+    change_to(ROOT, older)
+    first.delete("/1.0/cluster/members/m3?force=1")
+    within(10, "both write", lambda: older.request("POST", "/1.0/profiles", {"name": "later"})[0] < 400)
+
+
+def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming: Path) -> None:
+    change_to(coming, four[1])
+    four[1].post("/1.0/profiles", {"name": "early", "config": {"user.a": "1"}})
+    four[3].patch("/1.0/profiles/early", {"description": "by the older one"})
+    found = stored(four[3], "profiles", "early")
+    assert (found["future"], found["description"]) == ("field", "by the older one")
+    assert stored(four[3], "futures", "early")["config"] == {"user.a": "1"}
+
+
+def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Cluster, coming: Path) -> None:
+    for member in (four[1], four[2]):
+        change_to(coming, member)
+    assert {name: one["version"] for name, one in shown(four[1]).items()}["m2"] == NEXT_VERSION
+    end(four[3])
+    keep_writing(four[2], seconds=2)
+    assert level(four[1]) == SCHEMA_VERSION, "an absent member counts"
+    assert (shown(four[1])["m1"]["status"], shown(four[1])["m2"]["status"]) == ("Online", "Online")
+    use(four[3], coming)
+    four[3].start().wait_ready(30)
+    for member in four.members[:3]:
+        within(5, "the level is raised", lambda member=member: level(member) == NEXT_LEVEL)
+
+    words = (
+        f"cluster has {NEXT_LEVEL}, the joining server {SCHEMA_VERSION}: install lxd-node {NEXT_VERSION} there first"
+    )
+    with pytest.raises(ApiError, match=words):
+        four[4].put("/1.0/cluster", four.join_request(four[4]))
+
+    end(four[3])
+    use(four[3], ROOT)
+    four[3].start().wait_ready_without_quorum()
+    four[1].post("/1.0/profiles", {"name": "later"})
+    status, headers, body = four[3].request("GET", "/1.0/profiles")
+    assert status == 200 and "x-lxd-node-stale" in headers
+    assert b"/1.0/profiles/default" in body and b"later" not in body
+    words = (
+        f"schema version {SCHEMA_VERSION}, but the cluster is at version {NEXT_LEVEL}.*Install lxd-node "
+        f"{NEXT_VERSION} here"
+    )
+    with pytest.raises(ApiError, match=words) as refused:
+        four[3].post("/1.0/profiles", {"name": "never"})
+    assert refused.value.code == 503
+    assert NEXT_VERSION in four[3].command("cluster", "status").stdout.decode()
+    seen = within(5, "the others say so", lambda: one if (one := shown(four[1])["m3"])["status"] == "Blocked" else None)
+    assert seen["message"] == f"too old for this cluster: install lxd-node {NEXT_VERSION}"
+    assert seen["version"] == VERSION
+
+    change_to(coming, four[3])
+    assert "later" in profiles(four[3]) and "never" not in profiles(four[3])
+    assert shown(four[1])["m3"]["status"] == "Online"
+
+
+def keep_writing(member: Daemon, seconds: float) -> None:
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        member.patch("/1.0/profiles/default", {"description": f"at {time.monotonic()}"})
+
+
+FAST_CLOCK = """
+import time
+now = time.time
+time.time = lambda: now() + 60
+"""
+
+
+def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
+    leader = four.leader()
+    wrong = next(member for member in four.members[:3] if member is not leader)
+    (directory / "clock").mkdir(exist_ok=True)
+    (directory / "clock" / "sitecustomize.py").write_text(FAST_CLOCK)
+    end(wrong)
+    wrong.extra["PYTHONPATH"] += f":{directory / 'clock'}"
+    wrong.start().wait_ready(30)
+    for member in four.members[:3]:
+        within(10, "it is seen", lambda member=member: abs((shown(member)[wrong.name]["clock_skew"] or 0) - 60) < 1)
+    within(5, "the leader warns", lambda: "60.0 s ahead of the leader's" in leader.output())
+    assert f"the clock of {wrong.name} is 60" in four[1].command("cluster", "status").stdout.decode()

@@ -1,0 +1,85 @@
+"""Files and records agree after quorum is lost during the final transaction of a rename."""
+
+import json
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import Cluster, Daemon, UnixConnection, within
+from tests.integration.conftest import cluster_with_program
+
+pytestmark = pytest.mark.slow
+
+UNKNOWN = 5.5
+"""Seconds after which a commit has timed out."""
+VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+_WAITING = """
+import os, trio
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node import cli
+rename = find("dir").rename_volume
+async def late(*arguments):
+    await rename(*arguments)
+    while os.path.exists(os.environ["LXD_DIR"] + ".renamed"):
+        await trio.sleep(0.02)
+find("dir").rename_volume = late
+cli.main()
+"""
+
+
+@pytest.fixture
+def slowed(directory: Path) -> Iterator[Cluster]:
+    """Three members that pause after renaming a volume while the file DIRECTORY.renamed exists."""
+    yield from cluster_with_program(_WAITING, directory, "w")
+
+
+def leading(cluster: Cluster) -> tuple[Daemon, list[Daemon]]:
+    """Wait for three voters and return the leader and the followers."""
+    members = "/1.0/cluster/members?recursion=1"
+    within(10, "all three vote", lambda: all(one["database"] for one in cluster[1].get(members)))
+    leader = cluster.leader()
+    return leader, [member for member in cluster.members if member is not leader]
+
+
+def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_fingerprint: str) -> None:
+    leader, others = leading(cluster)
+    source = {"type": "image", "fingerprint": cluster_fingerprint}
+    leader.post(f"/1.0/containers?target={leader.name}", {"name": "old", "source": source})
+    for member in others:
+        member.signal(signal.SIGSTOP)
+    try:
+        _, _, begun = leader.request("POST", "/1.0/containers/old", {"name": "new"})
+        time.sleep(UNKNOWN)
+    finally:
+        for member in others:
+            member.signal(signal.SIGCONT)
+    assert leader.get(f"{json.loads(begun)['operation']}/wait")["status"] == "Success"
+    leader.put("/1.0/containers/new/state", {"action": "start"})
+    leader.lxc("delete", "--force", "new")
+
+
+def test_volume_rename_is_rolled_back_after_crash_before_commit(slowed: Cluster) -> None:
+    leader, others = leading(slowed)
+    leader.post(VOLUMES, {"name": "old"})
+    number = slowed.members.index(leader) + 1
+    files = "storage-pools/default/custom"
+    (flag := Path(f"{leader.directory}.renamed")).touch()
+    try:
+        with closing(UnixConnection(str(leader.socket), 20)) as connection:
+            connection.request("POST", f"{VOLUMES}/old", json.dumps({"name": "new"}))
+            within(5, "the files are moved", (leader.mounted / files / "default_new").exists)
+            slowed.switch.cut(number)
+            flag.unlink()
+            time.sleep(0.3)  # Let it propose the final transaction.
+            leader.kill()
+        within(10, "the others go on", lambda: slowed.leader() in others)
+    finally:
+        slowed.switch.heal(number)
+    leader.start().wait_ready()
+    assert leader.get(VOLUMES) == [f"{VOLUMES}/old"]
+    assert (leader.mounted / files / "default_old").exists()
+    leader.post(VOLUMES, {"name": "new"})

@@ -1,0 +1,56 @@
+"""Replacing a member's key on a disk that has room for only some of the files."""
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.tls import keypair
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.namespaces import run
+from tests.integration.auth.test_legacy_shared_key import OLDER
+from tests.integration.conftest import POOL, PREFIX
+from tests.integration.faults.test_database_corruption_and_full_disk import fill
+
+pytestmark = pytest.mark.slow
+_PAGE = os.sysconf("SC_PAGE_SIZE")
+
+
+@pytest.fixture
+def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
+    """A one-member cluster on a small disk, whose server key is still the cluster key."""
+    made = Cluster(directory / tmp_path.name[-8:], 1, PREFIX + "f")
+    first, program = made[1], made[1].program
+    first.directory.mkdir(mode=0o711, parents=True)
+    run("mount", "-t", "tmpfs", "-o", "size=32m", "keys", str(first.directory))
+    first.program = [sys.executable, "-c", OLDER]
+    try:
+        made.start().form(storage_pools=[POOL])
+        first.terminate()
+        first.program = program
+        yield first
+    finally:
+        made.stop()
+        run("umount", str(first.directory))
+
+
+@pytest.mark.parametrize("pages", [0, 1, 2, 3])
+def test_member_keeps_running_if_new_key_does_not_fit(small: Daemon, pages: int) -> None:
+    """Regression: the failed replacement must not crash the daemon at every start."""
+    (small.directory / "reserve").unlink()
+    ballast = fill(small)
+    os.truncate(ballast, ballast.stat().st_size - pages * _PAGE)
+    before = keypair.load(small.directory, "server")
+    small.start().wait_ready_without_quorum()
+
+    def has_tried() -> bool:
+        assert small.process is not None
+        assert small.process.poll() is None, small.output()[-500:]
+        is_new = before is not None and (small.directory / "server.crt").read_text() != before.certificate
+        return is_new or "own key is still the cluster's" in small.output()
+
+    within(10, "it has tried", has_tried)
+    small.kill()
+    small.start().wait_ready_without_quorum()

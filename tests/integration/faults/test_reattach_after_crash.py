@@ -1,0 +1,298 @@
+"""A restarted daemon completes or rolls back host-side work, interrupted at hand-picked points."""
+
+import fcntl
+import json
+import os
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lxdnode.drivers.linux.cgroup import Setting
+from lxdnode.node.images.images import ImageIntent
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.running.idmap_shift import ShiftIntent
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.store.tables import View
+from lxdnode.raft import recovery
+from scripts.busybox import assemble, find_busybox, unified
+from tests.harness.cgroups import cgroups_of
+from tests.harness.daemons import Daemon, scaled_timeout, within
+from tests.harness.namespaces import run
+from tests.harness.overlays import unmappable
+from tests.integration.conftest import host_of
+
+pytestmark = pytest.mark.slow
+URL = "/1.0/containers/c1"
+
+
+@pytest.fixture
+def body(server: Daemon, fingerprint: str) -> Iterator[dict[str, Any]]:
+    """The request body that creates `c1`. The container is deleted afterwards."""
+    yield {"name": "c1", "source": {"type": "image", "fingerprint": fingerprint}}
+    server.lxc("delete", "--force", "c1", check=False)
+
+
+@pytest.fixture
+def box(server: Daemon, body: dict[str, Any]) -> Path:
+    """Start the container `c1` and return the directory of its local state files."""
+    server.post("/1.0/containers", body)
+    change(server, "start")
+    return server.directory / "devices/c1"
+
+
+def change(server: Daemon, action: str, **fields: Any) -> None:
+    """Request a state change of the container."""
+    server.put(f"{URL}/state", {"action": action} | fields)
+
+
+def status(server: Daemon) -> str:
+    """Return the container's status."""
+    found: str = server.get(URL)["status"]
+    return found
+
+
+def restart(server: Daemon) -> None:
+    """Kill the daemon with SIGKILL and start it again."""
+    server.kill()
+    server.start().wait_ready()
+
+
+def tools(path: Path) -> list[int]:
+    """List the processes whose command line contains a path."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        try:
+            if str(path).encode() in (entry / "cmdline").read_bytes():
+                found.append(int(entry.name))
+        except OSError:
+            continue
+    return found
+
+
+def sandboxed_processes(path: Path) -> list[int]:
+    """List the sandboxed processes that have a directory mounted."""
+    found, device = [], path.parent.stat().st_dev
+    on = f"{os.major(device)}:{os.minor(device)}"
+    for entry in Path("/proc").glob("[0-9]*"):
+        try:
+            mounts = [line.split() for line in (entry / "mountinfo").read_text().splitlines()]
+        except OSError:
+            continue
+        if any(mount[2] == on and mount[3] != "/" and str(path).endswith(mount[3]) for mount in mounts):
+            found.append(int(entry.name))
+    return found
+
+
+def test_external_command_does_not_outlive_daemon(server: Daemon, body: dict[str, Any]) -> None:
+    large = server.call("POST", "/1.0/images", unified(assemble(find_busybox(), padding=60)))["metadata"]
+    body = body | {"source": {"type": "image", "fingerprint": large["fingerprint"]}}
+    volume = server.directory / "storage-pools/default/containers/c1"
+    stopped: list[int] = []
+
+    def stop_tool() -> bool:
+        for pid in sandboxed_processes(volume):
+            os.kill(pid, signal.SIGSTOP)
+            stopped.append(pid)
+        return bool(stopped)
+
+    assert server.request("POST", "/1.0/containers", body)[0] == 202
+    within(10, "the image is being unpacked", stop_tool)
+    restart(server)
+    assert sandboxed_processes(volume) == []
+    assert not volume.exists()
+    server.post("/1.0/containers", body)
+    server.delete(f"/1.0/images/{large['fingerprint']}")
+
+
+def test_interrupted_start_is_rolled_back(server: Daemon, box: Path) -> None:
+    server.patch(URL, {"config": {"boot.autostart": "false"}})
+    (box / "starting").touch()
+    restart(server)
+    assert not (box / "plugged").exists()
+    within(scaled_timeout(5), "it is known to be stopped", lambda: status(server) == "Stopped")
+    change(server, "start")
+    restart(server)
+    assert status(server) == "Running"
+
+
+@pytest.fixture
+def gate(server: Daemon, box: Path, tmp_path: Path) -> Callable[[str], tuple[Path, Path]]:
+    """A function that installs a blocking liblxc hook and returns its `reached` and `release` files."""
+
+    def make(hook: str) -> tuple[Path, Path]:
+        script, begun, go = tmp_path / "hook", tmp_path / "begun", tmp_path / "go"
+        script.write_text(f"#!/bin/sh\ntouch {begun}\nuntil [ -e {go} ]; do sleep 0.02; done\n")
+        script.chmod(0o755)
+        change(server, "stop", force=True)
+        go.touch()
+        server.patch(URL, {"config": {"raw.lxc": f"lxc.hook.{hook} = {script}"}})
+        change(server, "start")
+        for file in (begun, go):
+            file.unlink(missing_ok=True)
+        return begun, go
+
+    return make
+
+
+def test_interrupted_restart_is_completed(server: Daemon, gate: Callable[[str], tuple[Path, Path]]) -> None:
+    begun, go = gate("pre-start")
+    assert server.request("PUT", f"{URL}/state", {"action": "restart", "force": True})[0] == 202
+    within(10, "it is about to start", begun.exists)
+    server.kill()
+    server.start()
+    within(scaled_timeout(15), "the start of before is taken back", lambda: not tools(begun.with_name("hook")))
+    go.touch()
+    server.wait_ready()
+    within(scaled_timeout(10), "it runs again", lambda: status(server) == "Running")
+
+
+def test_container_stopped_by_interrupted_restore_is_restarted(
+    server: Daemon, gate: Callable[[str], tuple[Path, Path]]
+) -> None:
+    server.post(f"{URL}/snapshots", {"name": "s"})
+    begun, go = gate("post-stop")
+    server.patch(URL, {"config": {"user.a": "since"}})
+    assert server.request("PUT", URL, {"restore": "s"})[0] == 202
+    within(10, "it has been stopped", begun.exists)
+    server.kill()
+    go.touch()
+    within(10, "all of it has ended", lambda: not tools(begun.with_name("hook")))
+    server.start().wait_ready()
+    within(scaled_timeout(10), "it runs again", lambda: status(server) == "Running")
+    assert server.get(URL)["config"]["user.a"] == "since"  # The restore had not changed anything yet.
+
+
+def test_interrupted_hotplug_is_completed(server: Daemon, box: Path) -> None:
+    nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1"}
+    server.patch(URL, {"devices": {"eth1": nic}})
+    server.kill()
+    plugged = json.loads((box / "plugged").read_text())
+    assert plugged["eth1"]["entry"] == nic
+    plugged["eth1"]["entry"] = {}
+    (box / "plugged").write_text(json.dumps(plugged))
+    server.start().wait_ready()
+    within(
+        scaled_timeout(10), "it is plugged", lambda: json.loads((box / "plugged").read_text())["eth1"]["entry"] == nic
+    )
+    assert "eth1" in server.get(f"{URL}/state")["network"]
+    assert run(*host_of(server).enter, "ip", "-o", "link").count("veth") == 2
+
+
+@pytest.mark.cgroup("pids")
+def test_unapplied_limit_is_applied_at_restart(server: Daemon, box: Path) -> None:
+    server.patch(URL, {"config": {"limits.processes": "100"}})
+    groups = cgroups_of(server, "c1")
+    server.kill()
+    groups.write([Setting("pids", "pids.max", "max")])
+    applied = json.loads((box / "applied").read_text())
+    assert applied["config"].pop("limits.processes") == "100"
+    (box / "applied").write_text(json.dumps(applied))
+    server.start().wait_ready()
+    within(scaled_timeout(10), "it is in force", lambda: groups.read("pids", "pids.max") == "100")
+
+
+def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Path) -> None:
+    groups = cgroups_of(server, "c1")
+    server.kill()
+    groups.freeze(True)
+    server.start().wait_ready()
+    within(scaled_timeout(5), "it goes on, and is known to", lambda: not groups.frozen and status(server) == "Running")
+    change(server, "freeze")
+    restart(server)
+    assert groups.frozen and status(server) == "Frozen"  # A freeze by the user persists.
+
+
+_SLOW_GROUPS = """\
+import fcntl, sys
+from lxdnode.drivers.lxc import blocking_io
+
+def wait(event, arguments):
+    if event == "open" and "lxd-node.payload." in str(arguments[0]):
+        with open(__file__) as gate:
+            fcntl.flock(gate, fcntl.LOCK_SH)
+
+blocking_io._TIMEOUT = 3
+sys.addaudithook(wait)
+"""
+
+
+def test_container_is_thawed_despite_slow_cgroup_access(
+    server: Daemon, box: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The container was frozen for a copy, which the daemon detects only after its startup."""
+    groups, gate = cgroups_of(server, "c1"), tmp_path / "sitecustomize.py"
+    pid = server.get(f"{URL}/state")["pid"]
+    server.kill()
+    groups.freeze(True)
+    gate.write_text(_SLOW_GROUPS)
+    with gate.open() as closed, monkeypatch.context() as slow:
+        fcntl.flock(closed, fcntl.LOCK_EX)
+        slow.setitem(server.extra, "PYTHONPATH", str(tmp_path))
+        server.start().wait_ready()
+        assert status(server) == "Running" and groups.frozen
+    within(scaled_timeout(5), "it goes on", lambda: not groups.frozen)
+    restart(server)
+    assert server.get(f"{URL}/state")["pid"] == pid
+
+
+def test_image_file_without_record_is_deleted_at_restart(server: Daemon, fingerprint: str) -> None:
+    images, notes = server.directory / "images", LocalState(server.directory / "notes")
+    for name in (fingerprint, "ab" * 32):
+        (images / name).touch()
+        notes.put("images", name, ImageIntent())
+    restart(server)
+    assert [path.name for path in images.iterdir()] == [fingerprint]
+    assert list(notes.all("images", ImageIntent)) == []
+
+
+@pytest.fixture
+def pool(server: Daemon) -> Iterator[Path]:
+    """The pool `over`, on a file system without ID-mapped mounts."""
+    with unmappable(server.directory.parent) as mounted:
+        restart(server)  # The daemon sees the new mount only after a restart.
+        source = mounted / "pool"
+        server.post("/1.0/storage-pools", {"name": "over", "driver": "dir", "config": {"source": str(source)}})
+        yield source
+        server.lxc("delete", "--force", "c1", check=False)
+        server.delete("/1.0/storage-pools/over")
+        server.kill()
+    server.start().wait_ready()
+
+
+def owner(path: Path) -> int:
+    """Return the on-disk UID of a path."""
+    return path.lstat().st_uid
+
+
+def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any], pool: Path) -> None:
+    root = {"type": "disk", "path": "/", "pool": "over"}
+    server.post("/1.0/containers", body | {"devices": {"root": root}})
+    rootfs, wanted = pool / "containers/c1/rootfs", server.get(URL)["config"]["volatile.idmap.next"]
+    base = json.loads(wanted)[0]["Hostid"]
+    view = View(recovery.read(server.directory / "raft").state)
+    server.kill()
+    LocalState(server.directory / "notes").put(
+        "owners", view.get_by_name(CONTAINERS, "c1")[0], ShiftIntent("[]", wanted)
+    )
+    for path in (rootfs / "bin").iterdir():
+        os.chown(path, base, base, follow_symlinks=False)
+    server.start().wait_ready()
+    assert {owner(path) for path in (rootfs, *rootfs.iterdir(), *(rootfs / "bin").iterdir())} == {base}
+    assert server.get(URL)["config"]["volatile.last_state.idmap"] == wanted
+    change(server, "start")
+    assert server.lxc("exec", "-T", "c1", "--", "stat", "-c", "%u", "/bin/busybox").stdout == b"0\n"
+
+
+@pytest.mark.parametrize("kind", ["checkpoints", "volume-restores"])
+def test_corrupt_intent_record_does_not_prevent_startup(server: Daemon, kind: str) -> None:
+    """An unexpected error during recovery would otherwise crash the daemon at every start."""
+    server.kill()
+    (folder := server.directory / "notes" / kind).mkdir(exist_ok=True, parents=True)
+    (folder / "damaged").write_bytes(b"\xc1")
+    try:
+        server.start().wait_ready()
+    finally:
+        (folder / "damaged").unlink()

@@ -1,0 +1,96 @@
+"""Concurrent changes to a cached image while a transaction on it is pending."""
+
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.images import CONTAINERS, IMAGES, unique_image
+from tests.integration.conftest import POOL, PREFIX, PROFILE
+
+_WAITING = """
+import os, trio
+from lxdnode.node import cli
+from lxdnode.node.images import auto_update
+from lxdnode.node.store.store import Store
+transact, auto_update._DAY = Store.transact, 0.001
+async def late(self, rule, *, request, **more):
+    flag = os.environ["LXD_DIR"] + "." + request.partition(" image ")[0]
+    if not os.path.exists(flag):
+        return await transact(self, rule, request=request, **more)
+    print("waits:", request, flush=True)
+    while os.path.exists(flag):
+        await trio.sleep(0.05)
+    try:
+        return await transact(self, rule, request=request, **more)
+    finally:
+        print("ended:", request, flush=True)
+Store.transact = late
+cli.main()
+"""
+
+
+@pytest.fixture(scope="module")
+def servers(directory: Path) -> Iterator[Cluster]:
+    """An image server, and a server with fast expiry whose image transactions can be paused."""
+    made = Cluster(directory / "w", 2, PREFIX + "w")
+    made[2].program = [sys.executable, "-c", _WAITING]
+    try:
+        made.start()
+        made[1].patch("/1.0", {"config": {"core.https_address": made[1].address}})
+        made[2].post("/1.0/storage-pools", POOL)
+        made[2].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+        yield made
+    finally:
+        made.stop()
+
+
+def _cached(servers: Cluster, seed: int) -> dict[str, str]:
+    """Cache an image on the second server, with expiry disabled, and return its source."""
+    done = servers[1].call("POST", IMAGES, unique_image(seed), {"X-LXD-public": "true"})
+    source = {
+        "type": "image",
+        "server": f"https://{servers[1].address}",
+        "certificate": (servers[1].directory / "server.crt").read_text(),
+        "fingerprint": done["metadata"]["fingerprint"],
+    }
+    servers[2].patch("/1.0", {"config": {"images.remote_cache_expiry": "0"}})
+    servers[2].post(CONTAINERS, {"name": f"c{seed}", "source": source})
+    return source
+
+
+@contextmanager
+def _held(server: Daemon, verb: str, fingerprint: str) -> Iterator[str]:
+    """Pause one image transaction during the block and yield the log text that shows it is waiting."""
+    flag, request = Path(f"{server.directory}.{verb}"), f"{verb} image {fingerprint[:12]}"
+    flag.touch()
+    try:
+        yield f"waits: {request}"
+    finally:
+        flag.unlink()
+    within(10, "it has ended", lambda: f"ended: {request}" in server.output())
+
+
+def test_image_copied_during_expiry_is_kept(servers: Cluster) -> None:
+    server, source = servers[2], _cached(servers, 1)
+    with _held(server, "delete", source["fingerprint"]) as words:
+        server.patch("/1.0", {"config": {"images.remote_cache_expiry": "1"}})
+        within(10, "it is about to expire", lambda: words in server.output())
+        server.post(IMAGES, {"source": source})
+    assert not server.get(f"{IMAGES}/{source['fingerprint']}")["cached"]
+
+
+def test_copy_keeps_concurrent_image_update(servers: Cluster) -> None:
+    server, source = servers[2], _cached(servers, 2)
+    path = f"{IMAGES}/{source['fingerprint']}"
+    with ThreadPoolExecutor() as threads, _held(server, "keep", source["fingerprint"]) as words:
+        copy = threads.submit(server.post, IMAGES, {"source": source})
+        within(10, "it is about to be kept", lambda: words in server.output())
+        server.patch(path, {"properties": {"mine": "yes"}})
+    copy.result()
+    found = server.get(path)
+    assert (found["cached"], found["properties"].get("mine")) == (False, "yes")

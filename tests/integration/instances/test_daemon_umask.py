@@ -1,0 +1,23 @@
+"""A daemon started from a shell with a restrictive umask."""
+
+from pathlib import Path
+
+from tests.harness.daemons import Cluster
+from tests.integration.conftest import POOL, PREFIX
+
+
+def test_containers_do_not_inherit_daemon_umask(directory: Path, image: bytes) -> None:
+    made = Cluster(directory / "u", 1, PREFIX + "u", "10.97.0")
+    server = made[1]
+    server.program = ["sh", "-c", 'umask 077; exec "$0" "$@"', *server.program]
+    try:
+        made.start()
+        server.post("/1.0/storage-pools", POOL)
+        root = {"root": {"type": "disk", "path": "/", "pool": "default"}}
+        fingerprint = server.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+        source = {"type": "image", "fingerprint": fingerprint}
+        server.post("/1.0/containers", {"name": "c1", "source": source, "devices": root})
+        server.put("/1.0/containers/c1/state", {"action": "start"})
+        assert server.lxc("exec", "-T", "c1", "--", "sh", "-c", "umask").stdout == b"0022\n"
+    finally:
+        made.stop()

@@ -1,0 +1,94 @@
+"""Rolling back a failed container update preserves concurrent changes."""
+
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.integration.conftest import POOL, PREFIX, PROFILE
+
+_REFUSING = """
+import trio
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node import cli
+from lxdnode.node.instances.running import preflight
+from lxdnode.node.instances.running import status_writer
+from lxdnode.node.errors import Unavailable
+commit, updating = status_writer.StatusWriter._commit, set()
+async def late(self, id, report):
+    if report.state == status_writer.STOPPED and id not in updating:
+        raise Unavailable("no quorum")
+    await commit(self, id, report)
+status_writer.StatusWriter._commit, status_writer._RETRY_INTERVAL = late, 0.2
+async def refuse(node, runner, id):
+    updating.add(id)
+    await trio.sleep(3)
+    raise DriverError("the host refuses")
+preflight.check_next_start = refuse
+cli.main()
+"""
+
+
+@pytest.fixture(scope="module")
+def refusing(directory: Path) -> Iterator[Daemon]:
+    """A server on which updates fail after three seconds. Stop reports commit only during such an update."""
+    made = Cluster(directory / "r", 1, PREFIX + "r")
+    made[1].program = [sys.executable, "-c", _REFUSING]
+    try:
+        made.start()
+        made[1].post("/1.0/storage-pools", POOL)
+        made[1].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+        yield made[1]
+    finally:
+        made.stop()
+
+
+@contextmanager
+def _refused_update(server: Daemon, path: str) -> Iterator[None]:
+    """Run the block between the commit of an update and its rollback."""
+    with ThreadPoolExecutor() as threads:
+        answer = threads.submit(server.patch, path, {"config": {"user.refused": "yes"}})
+        within(10, "it is written", lambda: "user.refused" in server.get(path)["config"])
+        yield
+        with pytest.raises(ApiError, match="the host refuses"):
+            answer.result()
+    assert "user.refused" not in server.get(path)["config"]
+
+
+def test_rollback_keeps_concurrent_root_volume_change(refusing: Daemon) -> None:
+    volume = "/1.0/storage-pools/default/volumes/container/kept"
+    refusing.post("/1.0/containers", {"name": "kept", "source": {"type": "none"}})
+    with _refused_update(refusing, "/1.0/containers/kept"):
+        refusing.patch(volume, {"description": "meanwhile", "config": {"user.mine": "yes"}})
+    found = refusing.get(volume)
+    assert (found["description"], found["config"].get("user.mine")) == ("meanwhile", "yes")
+
+
+def test_rollback_keeps_concurrent_stop_report(refusing: Daemon, image: bytes) -> None:
+    path, fingerprint = "/1.0/containers/ended", refusing.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    refusing.post("/1.0/containers", {"name": "ended", "source": {"type": "image", "fingerprint": fingerprint}})
+    refusing.put(f"{path}/state", {"action": "start"})
+    init = refusing.get(f"{path}/state")["pid"]
+    assert init > 1
+    os.kill(init, signal.SIGKILL)
+    within(10, "its report waits", lambda: "failed to record container state" in refusing.output())
+    with _refused_update(refusing, path):
+        pass
+    found = refusing.get(path)
+    assert (found["status"], found["config"]["volatile.last_state.power"]) == ("Stopped", "STOPPED")
+
+
+def test_rollback_keeps_concurrent_custom_volume_rename(refusing: Daemon) -> None:
+    path, volumes = "/1.0/containers/user", "/1.0/storage-pools/default/volumes"
+    disk = {"type": "disk", "pool": "default", "source": "custom/before", "path": "/mnt"}
+    refusing.post(volumes, {"name": "before", "type": "custom"})
+    refusing.post("/1.0/containers", {"name": "user", "source": {"type": "none"}, "devices": {"data": disk}})
+    with _refused_update(refusing, path):
+        refusing.post(f"{volumes}/custom/before", {"name": "after"})
+    assert refusing.get(path)["devices"]["data"]["source"] == "custom/after"

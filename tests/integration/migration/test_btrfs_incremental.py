@@ -1,0 +1,174 @@
+"""Incremental container moves between btrfs pools, and the cache of parent snapshots."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.storage.btrfs import subvolumes
+from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, subvolume_layout
+from tests.harness.daemons import Cluster, scaled_timeout, within
+from tests.harness.namespaces import run
+
+pytestmark = pytest.mark.slow
+LARGE, SMALL = 20 << 20, 1 << 20
+FILES = "/1.0/containers/c1/files?path=/root"
+
+
+class MovingContainer:
+    """The container c1 on m2 with two snapshots. Each of the three volumes has its own large file."""
+
+    def __init__(self, cluster: Cluster, fingerprint: str) -> None:
+        self.cluster, self.lxc = cluster, cluster[1].lxc
+        self.files: dict[str, bytes] = {}
+        self.snapshots: dict[str, dict[str, bytes]] = {}
+        self.lxc("init", fingerprint, "c1", "--storage", "fast", "--target", "m2")
+        for name in ("s0", "s1"):
+            self.write("large", LARGE)
+            self.snapshot(name)
+        self.write("large", LARGE)
+
+    def write(self, name: str, size: int = 100) -> None:
+        self.files[name] = os.urandom(size)
+        self.cluster[1].call("POST", f"{FILES}/{name}", self.files[name])
+
+    def snapshot(self, name: str) -> None:
+        self.lxc("snapshot", "c1", name)
+        self.snapshots[name] = dict(self.files)
+
+    def move(self, member: int) -> int:
+        """Move the container, verify its files and return the bytes transferred on the target's link."""
+        before = self.cluster.switch.bytes_transferred(member)
+        self.lxc("move", "c1", "--target", f"m{member}")
+        passed = self.cluster.switch.bytes_transferred(member) - before
+        self.check(member)
+        return passed
+
+    def check(self, member: int, pool: str = "fast", name: str = "c1") -> None:
+        wanted = {f"snapshots/{name}/{one}": files for one, files in self.snapshots.items()}
+        for volume, files in (wanted | {f"containers/{name}": self.files}).items():
+            folder = self.cluster[member].mounted / "storage-pools" / pool / volume / "rootfs/root"
+            is_same = {path.name: path.read_bytes() for path in folder.iterdir()} == files
+            assert is_same, volume
+
+    def cached(self, member: int) -> list[Path]:
+        """List a member's move cache entries."""
+        return list((self.cluster[member].mounted / "storage-pools/fast/images").glob(".*"))
+
+    def wait_for_empty_cache(self) -> None:
+        within(scaled_timeout(5), "nothing is kept", lambda: not self.cached(2) and not self.cached(3))
+
+
+@pytest.fixture
+def c1(cluster: Cluster, cluster_fingerprint: str) -> Iterator[MovingContainer]:
+    _make_pool(cluster, "fast")
+    yield MovingContainer(cluster, cluster_fingerprint)
+    for name in cluster[1].lxc("list", "--format", "csv", "--columns", "n").stdout.decode().split():
+        cluster[1].lxc("delete", "--force", name)
+    for url in set(cluster[1].get("/1.0/storage-pools")) - {"/1.0/storage-pools/default"}:
+        cluster[1].delete(url)
+
+
+def _make_pool(cluster: Cluster, name: str) -> None:
+    for member in cluster.members:
+        cluster[1].lxc("storage", "create", name, "btrfs", "size=512MiB", "--target", member.name)
+    cluster[1].lxc("storage", "create", name, "btrfs")
+
+
+def test_second_move_transfers_only_changes(c1: MovingContainer) -> None:
+    assert c1.move(3) > 3 * LARGE
+    c1.write("one")
+    c1.snapshot("s2")
+    c1.write("two")
+    assert c1.move(2) < SMALL
+    c1.lxc("delete", "c1/s0")
+    c1.lxc("rename", "c1/s1", "c1/s0")
+    c1.snapshots["s0"] = c1.snapshots.pop("s1")
+    c1.cluster[3].terminate()
+    c1.cluster[3].start().wait_ready()
+    assert c1.move(3) < SMALL
+    assert len(c1.cached(2)) == len(c1.cached(3)) == 1
+    c1.lxc("delete", "c1")
+    c1.wait_for_empty_cache()
+
+
+def test_incremental_move_is_complete_after_restore_or_third_member(c1: MovingContainer) -> None:
+    c1.write("one")
+    c1.move(3)
+    c1.lxc("restore", "c1", "s0")
+    c1.files = dict(c1.snapshots["s0"])
+    c1.write("two")
+    assert c1.move(2) < LARGE + SMALL
+    c1.move(1)
+    c1.write("three")
+    c1.move(3)
+
+
+def test_reflinked_file_is_not_transferred_again(c1: MovingContainer) -> None:
+    c1.move(3)
+    folder = c1.cluster[3].mounted / "storage-pools/fast/containers/c1/rootfs/root"
+    run("cp", "--reflink=always", str(folder / "large"), str(folder / "copy"))
+    (folder / "large").unlink()
+    c1.files["copy"] = c1.files.pop("large")
+    assert c1.move(2) < SMALL
+    assert c1.move(3) < SMALL
+
+
+def test_nested_subvolumes_move_incrementally(c1: MovingContainer) -> None:
+    def volume(member: int, name: str = "containers/c1") -> Path:
+        return c1.cluster[member].mounted / "storage-pools/fast" / name
+
+    create_nested_subvolumes(volume(2))
+    (volume(2) / "rootfs/a/large").write_bytes(large := os.urandom(LARGE))
+    c1.snapshot("s2")
+    assert 4 * LARGE < c1.move(3) < 5 * LARGE
+    for source, target in ((3, 2), (2, 3)):
+        (volume(source) / "rootfs/a/mark").write_text(str(source))
+        assert c1.move(target) < SMALL
+        assert subvolume_layout(volume(target)) == subvolume_layout(volume(target, "snapshots/c1/s2")) == NESTED
+        assert (volume(target) / "rootfs/a/mark").read_text() == str(source)
+        assert (volume(target) / "rootfs/a/large").read_bytes() == large
+
+
+def test_damaged_cached_parent_falls_back_to_full_transfer(c1: MovingContainer) -> None:
+    c1.move(3)
+    [base] = c1.cached(2)
+    subvolumes.delete(base / "new/1")
+    assert c1.move(2) > 3 * LARGE
+    assert c1.move(3) < SMALL
+
+
+def test_move_cache_is_dropped_when_pool_is_half_full(c1: MovingContainer) -> None:
+    c1.write("more", 200 << 20)
+    c1.move(3)
+    c1.wait_for_empty_cache()
+
+
+def test_move_cache_expires(c1: MovingContainer) -> None:
+    c1.move(3)
+    os.utime(c1.cached(2)[0], (0, 0))
+    c1.lxc("config", "set", "cluster.move_cache_expiry", "48")
+    within(scaled_timeout(5), "the old one has gone", lambda: not c1.cached(2))
+    assert c1.cached(3)
+    c1.lxc("config", "set", "cluster.move_cache_expiry", "0")
+    c1.wait_for_empty_cache()
+    c1.lxc("config", "unset", "cluster.move_cache_expiry")
+
+
+def test_snapshots_share_extents_after_transfer_to_another_pool(c1: MovingContainer) -> None:
+    def used() -> int:
+        return int(c1.cluster[1].get("/1.0/storage-pools/other/resources?target=m2")["space"]["used"])
+
+    _make_pool(c1.cluster, "other")
+    for name in ("s2", "s3", "s4"):
+        c1.snapshot(name)
+    c1.lxc("start", "c1")
+    c1.lxc("copy", "c1", "c2", "--storage", "other", "--target", "m2")
+    c1.check(2, "other", "c2")
+    assert 3 * LARGE < used() < 4 * LARGE
+    c1.lxc("stop", "--force", "c1")
+    c1.lxc("move", "c1", "--storage", "other")
+    c1.check(2, "other")
+    assert 6 * LARGE < used() < 8 * LARGE
+    c1.lxc("start", "c1", "c2")

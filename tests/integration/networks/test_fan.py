@@ -1,0 +1,67 @@
+"""Fan networks, which connect the containers of all members."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.namespaces import run
+from tests.integration.conftest import host_of
+
+NETWORKS = "/1.0/networks"
+FAN = {"bridge.mode": "fan", "fan.underlay_subnet": "10.94.0.0/24"}
+
+
+@pytest.fixture
+def fan(cluster: Cluster) -> Iterator[None]:
+    """The fan network `fan0` on all members."""
+    cluster[1].post(NETWORKS, {"name": "fan0", "config": FAN})
+    yield
+    cluster[1].delete(f"{NETWORKS}/fan0")
+    for member in cluster.members:
+        assert "fan0" not in run(*host_of(member).enter, "ip", "link")
+        served = f"--interface=fan0 .*{member.directory}/"
+        assert not run("pgrep", "-f", served, check=False), "its dnsmasq, which forgets leases of late, has ended"
+
+
+@pytest.mark.extension("network")
+def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, cluster_fingerprint: str) -> None:
+    devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "fan0", "name": "eth0"}}
+    names = ("here", "beside", "there")
+    source = {"type": "image", "fingerprint": cluster_fingerprint}
+    found = {}
+    for name, member in zip(names, ("m1", "m1", "m2"), strict=True):
+        cluster[3].post(f"/1.0/containers?target={member}", {"name": name, "source": source, "devices": devices})
+        cluster[3].put(f"/1.0/containers/{name}/state", {"action": "start"})
+    for name, part in zip(names, ("240.1.0.", "240.1.0.", "240.2.0."), strict=True):
+
+        def address(name: str = name, part: str = part) -> str:
+            shown = cluster[3].get(f"/1.0/containers/{name}/state")["network"]["eth0"]["addresses"]
+            return next((str(one["address"]) for one in shown if one["address"].startswith(part)), "")
+
+        found[name] = within(20, f"{name} has an address of its member", address)
+    for name, target in (("here", found["beside"]), ("here", found["there"]), ("there", found["here"])):
+        cluster[3].lxc("exec", "-T", name, "--", "ping", "-c", "2", "-w", "5", target)
+    cluster[3].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", host_of(cluster[3]).address)
+    assert cluster[1].get(f"{NETWORKS}/fan0/state")["mtu"] == 1450
+    cluster[3].lxc("delete", "--force", *names)
+
+
+def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) -> None:
+    def refuse(words: str, **config: str) -> None:
+        given = {key.replace("__", "."): value for key, value in config.items()}
+        with pytest.raises(ApiError, match=words):
+            cluster[1].post(NETWORKS, {"name": "fan1", "config": given})
+        within(
+            10, "it has gone", lambda: "fan1" not in [one["name"] for one in cluster[1].get(f"{NETWORKS}?recursion=1")]
+        )
+
+    underlay = {"bridge__mode": "fan", "fan__underlay_subnet": "10.94.0.0/24"}
+    refuse("No default gateway for IPv4", bridge__mode="fan")
+    refuse("Only /16 or /24 underlays", bridge__mode="fan", fan__underlay_subnet="10.0.0.0/8")
+    refuse(r"No address found in subnet 10\.1\.0\.0/16", bridge__mode="fan", fan__underlay_subnet="10.1.0.0/16")
+    refuse("fan.type=ipip requires a kernel patch that only Ubuntu has", fan__type="ipip", **underlay)
+    taken = "or the same port and ID, as another interface on this host. A fan cannot share port 8472 with a tunnel"
+    refuse(f"fan1-fan {taken}", fan__overlay_subnet="10.66.0.0/16", **underlay)
+    tunnel = {"tunnel__t__protocol": "vxlan", "tunnel__t__interface": "eth0"}
+    refuse(f"fan1-t {taken}", ipv4__address="none", ipv6__address="none", **tunnel)

@@ -1,0 +1,287 @@
+"""Containers and custom volumes on a Ceph pool shared by all members.
+
+Requires the rbd kernel module, which scripts/uml and the much slower scripts/lab provide.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.harness.ceph import Ceph
+from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
+from tests.harness.pools import C1, check_restore_after_restart, create, read, start, write
+from tests.harness.requirements import require_ceph
+from tests.integration.conftest import PREFIX, _import_image
+
+pytestmark = [pytest.mark.lab, pytest.mark.slow]
+
+POOLS = "/1.0/storage-pools"
+IN_USE = "is in use on the host"
+
+
+class CephCluster(NamedTuple):
+    """Three members, a Ceph cluster on a fourth host, and an image."""
+
+    members: Cluster
+    ceph: Ceph
+    fingerprint: str
+
+    @property
+    def one(self) -> Daemon:
+        return self.members[1]
+
+    @property
+    def two(self) -> Daemon:
+        return self.members[2]
+
+    def images(self, pool: str) -> list[str]:
+        """List the RBD images in an OSD pool."""
+        return self.ceph.run("rbd", "ls", pool).split()
+
+    def has_pool(self, name: str) -> bool:
+        """Return whether an OSD pool exists."""
+        return name in self.ceph.run("ceph", "osd", "pool", "ls").split()
+
+
+@pytest.fixture(scope="module")
+def place(directory: Path, image: bytes) -> Iterator[CephCluster]:
+    require_ceph()
+    members = Cluster(directory / "c", 3, PREFIX + "r")
+    ceph = Ceph(directory / "ceph", members.switch.host(4))
+    for member in members.members:
+        member.extra |= ceph.environment
+    try:
+        members.start().form(storage_pools=[{"name": "default", "driver": "dir"}])
+        members.switch.up(4)
+        ceph.up()
+        yield CephCluster(members, ceph, _import_image(members[1], image))
+    finally:
+        members.stop()
+        ceph.down()
+
+
+@pytest.fixture
+def pool(place: CephCluster) -> Iterator[CephCluster]:
+    """The pool `shared`, created through the second member. It is deleted afterwards with its containers."""
+    place.two.post(POOLS, {"name": "shared", "driver": "ceph", "config": {"volume.size": "256MiB"}})
+    for member in place.members.members:
+        within(10, f"{member.name} has the pool", lambda member=member: member.get(f"{POOLS}/shared/resources"))
+    yield place
+    for url in place.one.get("/1.0/containers"):
+        if place.one.get(url)["status"] == "Running":
+            place.one.put(f"{url}/state", {"action": "stop", "force": True})
+        place.one.delete(url)
+    place.one.delete(f"{POOLS}/shared")
+    assert not place.has_pool("shared")
+
+
+def launch(place: CephCluster) -> None:
+    """Create and start c1 on the first member."""
+    create(place.one, "shared", "c1", place.fingerprint)
+    start(place.one)
+
+
+def move(through: Daemon, target: Daemon, name: str = "c1") -> bool:
+    """Move c1 as `lxc move` does. Returns True, for use with `within`."""
+    through.post(f"{C1}?target={target.name}", {"name": name, "migration": True, "live": False})
+    return True
+
+
+@pytest.mark.extension("storage_driver_ceph")
+def test_snapshot_restore_after_daemon_restart(pool: CephCluster) -> None:
+    launch(pool)
+    assert "container_c1" in pool.images("shared")
+    assert pool.two.get(f"{POOLS}/shared")["config"]["volatile.pool.pristine"] == "true"
+    check_restore_after_restart(pool.one)
+
+
+@pytest.mark.extension("storage_driver_ceph")
+def test_move_and_rename_copy_no_data(pool: CephCluster) -> None:
+    launch(pool)
+    write(pool.one, "kept")
+    pool.one.post(f"{C1}/snapshots", {"name": "s1"})
+    with pytest.raises(ApiError, match="running"):
+        move(pool.one, pool.two)
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    before = pool.ceph.run("rbd", "info", "shared/container_c1")
+    move(pool.one, pool.two)
+    assert pool.ceph.run("rbd", "info", "shared/container_c1") == before
+    assert pool.one.get(C1)["location"] == pool.two.name
+    start(pool.one)
+    write(pool.one, "changed")
+    pool.one.put(C1, {"restore": "s1"})
+    assert read(pool.two) == "kept"
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    move(pool.two, pool.one, "c2")
+    assert read(pool.two, "c2") == "kept"
+    assert pool.two.get("/1.0/containers/c2/snapshots") == ["/1.0/containers/c2/snapshots/s1"]
+
+
+def running_on(member: Daemon) -> list[str]:
+    """List the containers that have an LXC monitor process on a member."""
+    monitors = (Path(f"/proc/{pid}/cmdline").read_bytes() for pid in processes_of(member.directory))
+    return [words.rstrip(b"\0").split(b" ")[-1].decode() for words in monitors if words.startswith(b"[lxc monitor]")]
+
+
+@pytest.mark.extension("storage_driver_ceph")
+def test_container_of_lost_member_can_start_elsewhere(pool: CephCluster) -> None:
+    launch(pool)
+    write(pool.one, "kept")
+    pool.one.post(f"{C1}/exec", {"command": ["sync"]})  # Unsynced writes are lost with the host.
+    pool.one.kill()
+    within(30, "the member is missed", lambda: pool.two.get(C1)["status"] != "Running")
+    refused = pool.two.lxc("move", "c1", "--target", "m2", check=False, timeout=600)
+    assert IN_USE in refused.stderr.decode()  # The daemon is dead but the container still runs.
+    pool.members.switch.cut(1)
+    pool.one.clean_up()  # Simulate a power loss.
+    try:
+        within(90, "Ceph has missed the host", lambda: move(pool.two, pool.two))
+    finally:
+        pool.members.switch.heal(1)
+    assert read(pool.two) == "kept"
+    start(pool.two)
+    write(pool.two, "goes on")
+    pool.one.start().wait_ready()
+    assert (running_on(pool.one), running_on(pool.two)) == ([], ["c1"])
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    move(pool.one, pool.one)
+    assert read(pool.two) == "goes on"
+
+
+@pytest.mark.extension("storage_driver_ceph")
+def test_partitioned_member_stops_container_taken_over_and_renamed(pool: CephCluster) -> None:
+    launch(pool)
+    pool.members.switch.cut(1)
+    try:
+        within(90, "the host is missed", lambda: move(pool.two, pool.two, "c2"))
+        pool.two.put("/1.0/containers/c2/state", {"action": "start"})
+        assert (running_on(pool.one), running_on(pool.two)) == (["c1"], ["c2"])
+    finally:
+        pool.members.switch.heal(1)
+    within(60, "its own member has ended it", lambda: not running_on(pool.one))
+    within(10, "and has its volume no more", lambda: not (pool.one.directory / "containers/c1").is_symlink())
+    create(pool.one, "shared", "c1", pool.fingerprint)
+
+
+@pytest.mark.extension("storage_driver_ceph")
+def test_any_member_adopts_orphaned_rbd_images(pool: CephCluster) -> None:
+    """The orphans are copies of a container's RBD images, made directly with `rbd`."""
+    create(pool.one, "shared", "c1", pool.fingerprint)
+    write(pool.one, "kept")
+    pool.one.post(f"{C1}/snapshots", {"name": "s1"})
+    pool.ceph.run("rbd", "cp", "shared/container_c1", "shared/container_lost")
+    pool.ceph.run("rbd", "cp", "shared/snapshot_c1%2Fs1", "shared/snapshot_lost%2Fs1")
+    listed = pool.two.command("adopt", "--dry-run").stdout.decode()
+    assert "shared/containers/lost: " in listed and "shared/snapshots/lost/s1: " in listed and "c1" not in listed
+    pool.two.command("adopt", "--yes")
+    assert read(pool.one, "lost") == "kept"
+    assert pool.one.get("/1.0/containers/lost")["location"] == pool.two.name
+    pool.one.put("/1.0/containers/lost", {"restore": "s1"})
+
+
+@pytest.mark.extension("storage_driver_ceph")
+def test_custom_volume_follows_its_container(pool: CephCluster) -> None:
+    pool.two.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    launch(pool)
+    disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+    pool.two.patch(C1, {"devices": pool.two.get(C1)["devices"] | {"data": disk}})
+    pool.one.call("POST", f"{C1}/files?path=/data/note", b"kept")
+    assert pool.two.get(f"{POOLS}/shared/volumes/custom/data")["location"] == pool.one.name
+    create(pool.two, "shared", "c2", pool.fingerprint)
+    with pytest.raises(ApiError, match="is in use on another member"):
+        pool.two.patch(
+            "/1.0/containers/c2", {"devices": pool.two.get("/1.0/containers/c2")["devices"] | {"data": disk}}
+        )
+        pool.two.put("/1.0/containers/c2/state", {"action": "start"})
+    pool.two.delete("/1.0/containers/c2")
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    pool.one.delete(C1)
+    pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_custom_volume_stays_usable_after_failed_handover(pool: CephCluster) -> None:
+    pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    place = pool.one.mounted / "storage-pools/shared/custom/default_data"
+    (place / "note").write_text("kept")
+    blocker = pool.two.mounted / "storage-pools/shared/custom/default_data"
+    blocker.parent.mkdir(exist_ok=True)
+    blocker.touch()  # The second member cannot mount it.
+    for member, name in ((pool.one, "c1"), (pool.two, "c2")):
+        create(member, "default", name, pool.fingerprint)
+        assert member.get(f"/1.0/containers/{name}")["location"] == member.name
+
+    def use(member: Daemon, name: str) -> None:
+        url, disk = f"/1.0/containers/{name}", {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+        member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
+        member.put(f"{url}/state", {"action": "start"})
+
+    with pytest.raises(ApiError):
+        use(pool.two, "c2")
+    assert not place.exists()
+    blocker.unlink()
+    pool.two.delete("/1.0/containers/c2")
+    use(pool.one, "c1")
+    assert (place / "note").read_text() == "kept"
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    pool.one.delete(C1)
+    pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_partially_shifted_volume_stays_on_its_member(pool: CephCluster) -> None:
+    """Only that member knows about the unfinished ID shift."""
+    pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    files = pool.one.mounted / "storage-pools/shared/custom/default_data"
+    disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+    for member, name, words in ((pool.one, "c1", "Failed to shift"), (pool.two, "c2", "shift .* was interrupted")):
+        create(member, "shared", name, pool.fingerprint)
+        url = f"/1.0/containers/{name}"
+        with pool.one.read_only(files), pytest.raises(ApiError, match=words):
+            member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
+            member.put(f"{url}/state", {"action": "start"})
+    for name in ("c1", "c2"):
+        pool.one.delete(f"/1.0/containers/{name}")
+    pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_running_container_is_copied_to_another_pool_as_streams(pool: CephCluster) -> None:
+    launch(pool)
+    write(pool.one, "before")
+    pool.one.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool.one, "after")
+    pool.one.post(POOLS, {"name": "other", "driver": "ceph"})
+    devices = {"root": {"type": "disk", "path": "/", "pool": "other"}}
+    pool.one.post("/1.0/containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}, "devices": devices})
+    assert "parent: other/container_c2" in pool.ceph.run("rbd", "info", "other/snapshot_c2%2Fs1")
+    assert read(pool.one, "c2") == "after"
+    pool.one.put("/1.0/containers/c2", {"restore": "s1"})
+    assert read(pool.one, "c2") == "before"
+    pool.one.delete("/1.0/containers/c2")
+    pool.one.delete(f"{POOLS}/other")
+
+
+@pytest.mark.extension("storage_ceph_force_osd_reuse")
+def test_osd_pool_in_use_requires_force_reuse(pool: CephCluster) -> None:
+    config = {"ceph.osd.pool_name": "shared"}
+    twice = {"name": "again", "driver": "ceph", "config": config}
+    with pytest.raises(ApiError, match='Set "ceph.osd.force_reuse=true" to force LXD to reuse the pool'):
+        pool.one.post(POOLS, twice)
+    assert f"{POOLS}/again" not in pool.one.get(POOLS)
+    pool.one.post(POOLS, twice | {"config": config | {"ceph.osd.force_reuse": "true"}})
+    assert pool.two.get(f"{POOLS}/again")["config"]["volatile.pool.pristine"] == "false"
+    pool.one.delete(f"{POOLS}/again")
+    assert pool.has_pool("shared")
+
+
+@pytest.mark.extension("storage_ceph_user_name")
+def test_ceph_user_name_selects_credentials(place: CephCluster) -> None:
+    asked = {"name": "theirs", "driver": "ceph", "config": {"ceph.user.name": "tenant"}}
+    with pytest.raises(ApiError, match="responds to client.tenant. .* this user has a keyring"):
+        place.one.post(POOLS, asked)
+    keys = place.ceph.run("ceph", "auth", "get-or-create", "client.tenant", "mon", "allow *", "osd", "allow *")
+    (place.one.directory.parent.parent / "ceph/client.tenant.key").write_text(keys)
+    place.one.post(POOLS, asked)
+    assert place.has_pool("theirs")
+    place.one.delete(f"{POOLS}/theirs")
+    assert not place.has_pool("theirs")

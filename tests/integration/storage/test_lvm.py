@@ -1,0 +1,128 @@
+"""Containers and custom volumes on LVM. Requires thin pools, which scripts/uml provides."""
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.cgroups import cgroups_of
+from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.pools import C1, check_restore_after_restart, create, read, start, temporary_pool, write
+from tests.harness.requirements import require_thin_pools
+from tests.integration.conftest import PREFIX
+
+pytestmark = [pytest.mark.lab, pytest.mark.slow]
+
+POOL = "/1.0/storage-pools/thin"
+
+
+@pytest.fixture(scope="module")
+def server(directory: Path) -> Iterator[Daemon]:
+    """A server without a network, since the kernel of scripts/uml does not support managed bridges."""
+    made = Cluster(directory / "s", 1, PREFIX + "l")
+    try:
+        yield made.start()[1]
+    finally:
+        made.stop()
+
+
+@pytest.fixture
+def pool(server: Daemon) -> Iterator[Daemon]:
+    """A server with the LVM pool `thin`, which is deleted afterwards with its contents."""
+    require_thin_pools()
+    with temporary_pool(server, "thin", "lvm", {"size": "4GiB"}) as made:
+        yield made
+
+
+def launch(server: Daemon, fingerprint: str, **root: str) -> None:
+    """Create and start c1 on the pool."""
+    create(server, "thin", "c1", fingerprint, **root)
+    start(server)
+
+
+def run(server: Daemon, *command: str) -> int:
+    """Run a command in c1 and return its exit status."""
+    status: int = server.post(f"{C1}/exec", {"command": command})["metadata"]["return"]
+    return status
+
+
+def test_snapshot_restore_after_daemon_restart(pool: Daemon, fingerprint: str) -> None:
+    launch(pool, fingerprint)
+    check_restore_after_restart(pool)
+
+
+def test_container_cgroup_count_is_limited(pool: Daemon, fingerprint: str) -> None:
+    """The kernel allows 65,535 cgroups. This test is here because scripts/uml has pure cgroup v2."""
+    launch(pool, fingerprint)
+    assert cgroups_of(pool, "c1").read("", "cgroup.max.descendants") == "4096"
+
+
+@pytest.mark.extension("storage_lvm_lv_resizing")
+def test_root_disk_size_is_enforced_and_can_grow(pool: Daemon, fingerprint: str) -> None:
+    launch(pool, fingerprint, size="200MiB")
+    fill = ("dd", "if=/dev/zero", "of=/root/large", "bs=1M", "count=250")
+    assert run(pool, *fill) != 0
+    disk = pool.get(C1)["devices"]["root"]
+    pool.patch(C1, {"devices": {"root": disk | {"size": "400MiB"}}})
+    assert run(pool, *fill) == 0
+    with pytest.raises(ApiError, match="is in use. Stop whatever uses it"):
+        pool.patch(C1, {"devices": {"root": disk | {"size": "300MiB"}}})
+    assert run(pool, *fill) == 0
+
+
+@pytest.mark.extension("storage_lvm_mount_options")
+def test_volume_is_mounted_with_its_options(pool: Daemon) -> None:
+    volumes = f"{POOL}/volumes/custom"
+    pool.post(volumes, {"name": "data", "config": {"size": "64MiB", "block.mount_options": "noatime,discard"}})
+    assert "noatime" in _mounted(pool, "custom/default_data", "OPTIONS").split(",")
+    pool.put(f"{volumes}/data", {"config": {"size": "64MiB", "block.mount_options": "nodiratime"}})
+    pool.post(f"{volumes}/data", {"name": "renamed"})
+    assert "nodiratime" in _mounted(pool, "custom/default_renamed", "OPTIONS").split(",")
+    pool.delete(f"{volumes}/renamed")
+
+
+def test_restore_keeps_mount_options(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "thin", "c1", fingerprint)
+    pool.post(f"{C1}/snapshots", {"name": "s1"})
+    pool.patch(f"{POOL}/volumes/container/c1", {"config": {"block.mount_options": "noatime"}})
+    pool.put(C1, {"restore": "s1"})
+    assert "noatime" in _mounted(pool, "containers/c1", "OPTIONS").split(",")
+
+
+@pytest.mark.extension("storage_block_filesystem_btrfs")
+@pytest.mark.parametrize("kind", ["btrfs", "xfs"])
+def test_volume_uses_configured_file_system(pool: Daemon, fingerprint: str, kind: str) -> None:
+    pool.patch(POOL, {"config": {"volume.block.filesystem": kind}})
+    launch(pool, fingerprint, size="400MiB")
+    assert _mounted(pool, "containers/c1", "FSTYPE") == kind
+    write(pool, "before")
+    pool.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool, "after")
+    pool.post("/1.0/containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}})
+    pool.put(C1, {"restore": "s1"})
+    assert (read(pool), read(pool, "c2")) == ("before", "after")
+    disk = pool.get(C1)["devices"]["root"]
+    pool.patch(C1, {"devices": {"root": disk | {"size": "600MiB"}}})
+    assert int(_mounted(pool, "containers/c1", "SIZE", "--bytes")) > 500 << 20
+
+
+@pytest.mark.extension("storage_lvm_vg_rename")
+@pytest.mark.extension("storage_lvm_thinpool_rename")
+def test_volume_group_and_thin_pool_can_be_renamed(pool: Daemon, fingerprint: str) -> None:
+    launch(pool, fingerprint)
+    pool.patch(POOL, {"config": {"lvm.vg_name": "lxdn-renamed"}})
+    pool.patch(POOL, {"config": {"lvm.thinpool_name": "pool2"}})
+    found = subprocess.check_output(["lvs", "--noheadings", "-o", "lv_name", "lxdn-renamed"], text=True).split()
+    assert "pool2" in found and "containers_c1" in found
+    write(pool, "kept")
+    pool.put(f"{C1}/state", {"action": "restart", "force": True})
+    assert read(pool) == "kept"
+
+
+def _mounted(server: Daemon, path: str, column: str, *options: str) -> str:
+    """Return a findmnt column for a volume, in the server's mount namespace."""
+    assert server.process is not None
+    enter = ["nsenter", "-t", str(server.process.pid), "--mount"]
+    target = server.directory / "storage-pools/thin" / path
+    return subprocess.check_output([*enter, "findmnt", "-n", *options, "-o", column, target], text=True).strip()

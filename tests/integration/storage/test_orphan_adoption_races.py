@@ -1,0 +1,77 @@
+"""Adopting and deleting orphaned volumes concurrently with other operations."""
+
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.integration.conftest import POOL, PREFIX
+
+_WAITING = """
+import os, trio
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node import cli
+def held(step):
+    async def late(self, volume, *more):
+        await step(self, volume, *more)
+        print("done with", volume.name, flush=True)
+        while os.path.exists(os.environ["LXD_DIR"] + "." + volume.name):
+            await trio.sleep(0.05)
+    return late
+driver = find("dir")
+driver.delete_volume, driver.rename_volume = held(driver.delete_volume), held(driver.rename_volume)
+cli.main()
+"""
+_VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+
+
+@pytest.fixture(scope="module")
+def slowed(directory: Path) -> Iterator[Daemon]:
+    """A server that can be paused after it deletes or renames a volume."""
+    made = Cluster(directory / "u", 1, PREFIX + "u")
+    made[1].program = [sys.executable, "-c", _WAITING]
+    try:
+        made.start()[1].post("/1.0/storage-pools", POOL)
+        yield made[1]
+    finally:
+        made.stop()
+
+
+@contextmanager
+def _paused_request(server: Daemon, volume: str, path: str, body: object) -> Iterator[None]:
+    """Send a request and keep it paused during the block, after it deleted or renamed the volume on disk."""
+    flag = Path(f"{server.directory}.{volume}")
+    flag.touch()
+    with ThreadPoolExecutor() as threads:
+        answer = threads.submit(server.post, path, body)
+        try:
+            within(10, "it waits", lambda: f"done with {volume}" in server.output())
+            yield
+        finally:
+            flag.unlink()
+        answer.result()
+
+
+def test_volume_being_renamed_is_not_adopted(slowed: Daemon) -> None:
+    slowed.post(_VOLUMES, {"name": "before"})
+    renaming = _paused_request(slowed, "default_before", f"{_VOLUMES}/before", {"name": "after"})
+    with renaming, pytest.raises(ApiError, match="try again"):
+        slowed.post("/internal/unknown/adopt", {"names": ["default/custom/default_after"]})
+    assert slowed.get(f"{_VOLUMES}/after") and f"{_VOLUMES}/before" not in slowed.get(_VOLUMES)
+
+
+def test_concurrent_forget_does_not_delete_adopted_volume(slowed: Daemon) -> None:
+    pool, names = slowed.directory / "storage-pools", ["default/custom/large", "default/custom/wanted"]
+    for name in names:
+        (pool / name).mkdir(parents=True)
+    with (
+        ThreadPoolExecutor() as threads,
+        _paused_request(slowed, "large", "/internal/unknown/forget", {"names": names}),
+    ):
+        adopted = threads.submit(slowed.post, "/internal/unknown/adopt", {"names": names[1:]})
+        wait([adopted], 1)
+    assert bool(adopted.result()) == (pool / names[1]).exists()

@@ -1,0 +1,167 @@
+"""Containers on ZFS. Requires the kernel module, which scripts/lab provides."""
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.pools import C1, check_restore_after_restart, create, read, start, temporary_pool, write
+from tests.harness.requirements import require_zfs
+from tests.integration.conftest import BRIDGE, POOL, PREFIX, PROFILE
+
+pytestmark = [pytest.mark.lab, pytest.mark.slow]
+
+POOLS = "/1.0/storage-pools"
+NAME = "lxdn-tank"
+
+
+@pytest.fixture
+def pool(server: Daemon) -> Iterator[Daemon]:
+    """A server with the ZFS pool `tank`, which is deleted afterwards with its contents."""
+    require_zfs()
+    with temporary_pool(server, "tank", "zfs", {"size": "2GiB", "zfs.pool_name": NAME}) as made:
+        yield made
+
+
+def dataset_property(dataset: str, name: str) -> str:
+    """Return a property of a dataset in the pool."""
+    return subprocess.check_output(["zfs", "get", "-Hp", "-o", "value", name, f"{NAME}/{dataset}"], text=True).strip()
+
+
+def test_snapshot_restore_after_daemon_restart(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint)
+    start(pool)
+    check_restore_after_restart(pool)
+
+
+@pytest.mark.extension("storage_zfs_remove_snapshots")
+def test_restore_deletes_newer_snapshots_only_if_allowed(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint)
+    for number in range(3):
+        write(pool, str(number))
+        pool.post(f"{C1}/snapshots", {"name": f"s{number}"})
+    pool.put(C1, {"restore": "s2"})
+    with pytest.raises(ApiError, match="can only restore from the latest snapshot"):
+        pool.put(C1, {"restore": "s0"})
+    assert read(pool) == "2"
+    pool.patch(f"{POOLS}/tank/volumes/container/c1", {"config": {"zfs.remove_snapshots": "true"}})
+    pool.put(C1, {"restore": "s0"})
+    assert read(pool) == "0"
+    assert pool.get(f"{C1}/snapshots") == [f"{C1}/snapshots/s0"]
+
+
+def test_restore_deletes_more_snapshots_than_fit_one_transaction(pool: Daemon, fingerprint: str) -> None:
+    """Regression: an oversized transaction must not leave the files restored and the records unchanged."""
+    create(pool, "tank", "c1", fingerprint)
+    pool.post(f"{C1}/snapshots", {"name": "first"})
+    pool.patch(C1, {"config": {"user.large": "x" * 200_000}})
+    for number in range(6):
+        pool.post(f"{C1}/snapshots", {"name": f"s{number}"})
+    pool.patch(f"{POOLS}/tank/volumes/container/c1", {"config": {"zfs.remove_snapshots": "true"}})
+    pool.put(C1, {"restore": "first"})
+    assert pool.get(f"{C1}/snapshots") == [f"{C1}/snapshots/first"]
+
+
+@pytest.mark.extension("storage_zfs_use_refquota")
+def test_use_refquota_excludes_snapshots_from_quota(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint, size="1GiB")
+    assert (dataset_property("containers/c1", "quota"), dataset_property("containers/c1", "refquota")) == (
+        str(1 << 30),
+        "0",
+    )
+    pool.patch(f"{POOLS}/tank", {"config": {"volume.zfs.use_refquota": "true"}})
+    create(pool, "tank", "c2", fingerprint, size="1GiB")
+    assert (dataset_property("containers/c2", "quota"), dataset_property("containers/c2", "refquota")) == (
+        "0",
+        str(1 << 30),
+    )
+
+
+@pytest.mark.extension("storage_zfs_clone_copy")
+def test_copies_are_clones_unless_clone_copy_is_off(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint)
+    write(pool, "kept")
+    pool.post("/1.0/containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}})
+    assert dataset_property("containers/c2", "origin").startswith(f"{NAME}/containers/c1@")
+    pool.patch(f"{POOLS}/tank", {"config": {"zfs.clone_copy": "false"}})
+    pool.post("/1.0/containers", {"name": "c3", "source": {"type": "copy", "source": "c1"}})
+    assert dataset_property("containers/c3", "origin") == "-"
+    pool.delete(C1)
+    assert [read(pool, name) for name in ("c2", "c3")] == ["kept", "kept"]
+    found = subprocess.check_output(["zfs", "list", "-Hr", "-o", "name", f"{NAME}/containers"], text=True).split()
+    assert found == [f"{NAME}/containers", f"{NAME}/containers/c2", f"{NAME}/containers/c3"]
+
+
+def test_container_and_volume_move_to_another_pool_as_streams(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint)
+    write(pool, "before")
+    pool.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool, "after")
+    pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data"})
+    (pool.mounted / "storage-pools/tank/custom/default_data/note").write_text("kept")
+    pool.post(POOLS, {"name": "other", "driver": "zfs", "config": {"size": "1GiB", "zfs.pool_name": "lxdn-other"}})
+    pool.post(C1, {"migration": True, "pool": "other"})
+    pool.post(f"{POOLS}/tank/volumes/custom/data", {"name": "data", "pool": "other"})
+    origin = subprocess.check_output(["zfs", "list", "-H", "-o", "origin", "lxdn-other/snapshots/c1:s1"], text=True)
+    assert origin.startswith("lxdn-other/containers/c1@")
+    assert (pool.mounted / "storage-pools/other/custom/default_data/note").read_text() == "kept"
+    assert read(pool) == "after"
+    pool.put(C1, {"restore": "s1"})
+    assert read(pool) == "before"
+    for url in (C1, f"{POOLS}/other/volumes/custom/data", f"{POOLS}/other"):
+        pool.delete(url)
+
+
+def test_image_volume_is_deleted_while_its_clone_is_at_quota(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint, size="32MiB")
+    pool.put(f"{C1}/state", {"action": "start"})
+    fill = ["dd", "if=/dev/urandom", "of=/root/large", "bs=1M", "count=64"]
+    assert pool.post(f"{C1}/exec", {"command": fill})["metadata"]["return"] != 0
+    pool.delete(f"{POOLS}/tank/volumes/image/{fingerprint}")
+    assert dataset_property("containers/c1", "origin") == "-"
+    assert int(dataset_property("containers/c1", "quota")) > 32 << 20
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path) -> Iterator[Cluster]:
+    """Two members. A third would take minutes in the lab."""
+    made = Cluster(directory / "c", 2, PREFIX + "c")
+    try:
+        yield made.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
+    finally:
+        made.stop()
+
+
+def test_member_move_sends_shared_data_once(cluster: Cluster, cluster_fingerprint: str) -> None:
+    require_zfs()
+    here, there = cluster.members
+    for member in cluster.members:
+        config = {"size": "1GiB", "zfs.pool_name": f"{NAME}-{member.name}"}
+        here.post(f"{POOLS}?target={member.name}", {"name": "tank", "driver": "zfs", "config": config})
+    here.post(POOLS, {"name": "tank", "driver": "zfs"})
+    root = {"type": "disk", "path": "/", "pool": "tank"}
+    wanted = {"source": {"type": "image", "fingerprint": cluster_fingerprint}, "devices": {"root": root}}
+    here.post(f"/1.0/containers?target={here.name}", {"name": "c1"} | wanted)
+    large, path = os.urandom(30 << 20), f"{C1}/files?path=/root/large"
+    here.call("POST", path, large)
+    for number in range(3):
+        write(here, str(number))
+        here.post(f"{C1}/snapshots", {"name": f"s{number}"})
+    write(here, "now")
+    before = cluster.switch.bytes_transferred(2)
+
+    here.post(f"{C1}?target={there.name}", {"name": "c1", "migration": True})
+
+    assert len(large) < cluster.switch.bytes_transferred(2) - before < 1.5 * len(large)
+    assert there.get(C1)["location"] == there.name
+    assert there.request("GET", path)[2] == large
+    assert read(there) == "now"
+    for number in reversed(range(3)):
+        there.put(C1, {"restore": f"s{number}"})
+        assert read(there) == str(number)
+        there.delete(f"{C1}/snapshots/s{number}")
+    there.delete(C1)
+    there.delete(f"{POOLS}/tank")

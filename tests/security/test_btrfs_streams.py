@@ -1,0 +1,261 @@
+"""Malicious `btrfs receive` streams in optimized backups and in migrations from another server."""
+
+import io
+import json
+import struct
+import subprocess
+import tarfile
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from trio_websocket import ConnectionClosed
+
+from lxdnode.drivers.linux.idmap import Entry, IdMap
+from lxdnode.node.migration.messages import BTRFS, Header, Snapshot, decode_header, encode_header
+from tests.harness.daemons import ApiError, Daemon
+from tests.harness.fakes.migration_peer import operation_websockets
+from tests.harness.workloads.criu_counter import HAS_CRIU, requires_criu
+from tests.security.conftest import Guest, Outside
+
+pytestmark = pytest.mark.slow
+
+HEADERS = {"Content-Type": "application/octet-stream"}
+SUBVOL, MKFILE, MKDIR, SYMLINK, RENAME, LINK, END = 1, 3, 4, 8, 9, 10, 21
+UUID, TRANSACTION, INODE, PATH, NEW_PATH, LINKED = 1, 2, 3, 15, 16, 17
+_POLYNOMIAL = 0x82F63B78
+
+
+@pytest.fixture(params=["btrfs", "dir"])
+def pool(server: Daemon, request: pytest.FixtureRequest) -> Iterator[str]:
+    """The pool into which backups are imported."""
+    server.post("/1.0/storage-pools", {"name": "fast", "driver": request.param})
+    yield "fast"
+    server.delete("/1.0/storage-pools/fast")
+
+
+def backup(stream: bytes, more: Sequence[tuple[str, bytes]] = (), **snapshots: bytes) -> bytes:
+    """Return an optimized backup of the container `thief`, with snapshot streams by name and `more` files."""
+    index = {"name": "thief", "pool": "fast", "backend": "btrfs", "optimized": True, "snapshots": list(snapshots)}
+    devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
+    container = {"name": "thief", "profiles": ["default"], "devices": devices}
+    description = {"container": container, "snapshots": [{"name": name} for name in snapshots]}
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as new:
+        for name, data in (
+            ("index.yaml", json.dumps(index | {"config": description}).encode()),
+            ("container.bin", stream),
+            *more,
+            *((f"snapshots/{name}.bin", data) for name, data in snapshots.items()),
+        ):
+            entry = tarfile.TarInfo(f"backup/{name}")
+            entry.size = len(data)
+            new.addfile(entry, io.BytesIO(data))
+    return out.getvalue()
+
+
+def checksum(data: bytes) -> int:
+    """Return the CRC-32C as btrfs send streams compute it."""
+    rest = 0
+    for byte in data:
+        rest ^= byte
+        for _ in range(8):
+            rest = rest >> 1 ^ (_POLYNOMIAL if rest & 1 else 0)
+    return rest
+
+
+def command(number: int, **fields: bytes) -> bytes:
+    """Encode a stream command. Fields are named by their attribute numbers, such as `_15`."""
+    data = b"".join(struct.pack("<HH", int(key[1:]), len(value)) + value for key, value in fields.items())
+    head = struct.pack("<IH", len(data), number)
+    return head + struct.pack("<I", checksum(head + bytes(4) + data)) + data
+
+
+def stream(*commands: bytes, name: bytes = b"s") -> bytes:
+    """Return a stream that creates a subvolume with a rootfs and then runs the commands."""
+    number = struct.pack("<Q", 1)
+    begin = command(SUBVOL, _15=name, _1=uuid.uuid4().bytes, _2=number)
+    rootfs = command(MKDIR, _15=b"rootfs", _3=number)
+    return b"btrfs-stream\0" + struct.pack("<I", 1) + begin + rootfs + b"".join(commands) + command(END)
+
+
+def test_backup_stream_cannot_write_outside_volume(server: Daemon, pool: str, outside: Outside) -> None:
+    number, top = struct.pack("<Q", 9), str(outside.path).encode()
+    for commands in (
+        [command(SYMLINK, _15=b"out", _3=number, _17=top), command(MKFILE, _15=b"out/evil", _3=number)],
+        [command(MKFILE, _15=b"../" * 20 + top + b"/evil", _3=number)],
+        [command(LINK, _15=b"stolen", _17=b"../" * 20 + top + b"/secret")],
+        [command(SYMLINK, _15=b"out", _3=number, _17=top), command(LINK, _15=b"stolen", _17=b"out/secret")],
+    ):
+        with pytest.raises(ApiError, match=r"receiving backup/container\.bin failed"):
+            server.call("POST", "/1.0/containers", backup(stream(*commands)), HEADERS)
+        assert outside.is_untouched()
+    # Without the malicious commands, the stream is valid.
+    server.call("POST", "/1.0/containers", backup(stream()), HEADERS)
+    server.delete("/1.0/containers/thief")
+
+
+def test_backup_stream_cannot_substitute_other_container_for_snapshot(server: Daemon, guest: Guest) -> None:
+    """The host looks up received subvolumes by name, and a stream can rename those received before it."""
+    server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
+    server.lxc("copy", guest.name, "victim", "--storage", "fast")
+    commands = (
+        command(RENAME, _15=b"../../0", _16=b"../../before"),
+        command(SYMLINK, _15=b"../../0", _3=struct.pack("<Q", 9), _17=b"../../containers"),
+    )
+    with pytest.raises(ApiError, match=r"backup/snapshots/old\.bin does not contain exactly one subvolume"):
+        server.call("POST", "/1.0/containers", backup(stream(*commands), old=stream(name=b"victim")), HEADERS)
+    server.delete("/1.0/containers/victim")
+    server.delete("/1.0/storage-pools/fast")
+
+
+def test_backup_stream_cannot_use_other_container_as_parent(server: Daemon, guest: Guest) -> None:
+    """An incremental stream names its parent by UUID, and the kernel can resolve any subvolume of the pool."""
+    server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
+    server.lxc("copy", guest.name, "victim", "--storage", "fast")
+    assert server.process is not None
+    volumes = Path(f"{server.directory}/storage-pools/fast/containers")
+
+    def run(*words: str) -> bytes:
+        enter = ("nsenter", "-t", str(server.process.pid if server.process else 0), "--mount", "btrfs")
+        return subprocess.run([*enter, *words], capture_output=True, check=True).stdout
+
+    for name in ("base", "more"):
+        run("subvolume", "snapshot", "-r", f"{volumes}/victim", f"{volumes}/{name}")
+    difference = run("send", "-q", "-p", f"{volumes}/base", f"{volumes}/more")
+    with pytest.raises(ApiError, match=r"receiving backup/container\.bin failed"):
+        server.call("POST", "/1.0/containers", backup(difference), HEADERS)
+    for name in ("base", "more"):
+        run("subvolume", "delete", f"{volumes}/{name}")
+    server.delete("/1.0/containers/victim")
+    server.delete("/1.0/storage-pools/fast")
+
+
+async def _send(server: Daemon, made: dict[str, Any], header: Header, streams: Sequence[bytes]) -> None:
+    async with operation_websockets(server, made) as sockets:
+        await sockets["control"].send_message(encode_header(header))
+        answer = await sockets["control"].get_message()
+        assert isinstance(answer, bytes) and decode_header(answer).fs == BTRFS
+        with suppress(ConnectionClosed):
+            for one in streams:
+                await sockets["fs"].send_message(one)
+                await sockets["fs"].send_message("")
+            if len(streams) > len(header.snapshots):  # Otherwise the server waits for more streams.
+                await sockets["control"].get_message()
+
+
+def push_container(
+    server: Daemon, *streams: bytes, snapshots: tuple[Snapshot, ...] = (), listed: bool = False, idmap: IdMap = ()
+) -> None:
+    """Push the container `thief` as a migration source would, with a live migration requested if supported.
+
+    Args:
+        listed: The first stream is a header that lists the others.
+        idmap: The ID map by which the files claim to be shifted.
+
+    Raises:
+        ApiError: The migration failed.
+    """
+    source = {"type": "migration", "mode": "push", "live": HAS_CRIU}
+    devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
+    wanted = {"name": "thief", "architecture": "x86_64", "source": source, "devices": devices}
+    made = json.loads(server.request("POST", "/1.0/containers", wanted)[2])["metadata"]
+    features = frozenset({"migration_header", "header_subvolumes"}) if listed else frozenset[str]()
+    trio.run(_send, server, made, Header(fs=BTRFS, idmap=idmap, snapshots=snapshots, btrfs_features=features), streams)
+    if error := server.get(f"/1.0/operations/{made['id']}/wait")["err"]:
+        raise ApiError(error, 400)
+
+
+@pytest.fixture
+def fast(server: Daemon) -> Iterator[Path]:
+    """The path of a btrfs pool. Teardown checks that failed migrations left nothing in it."""
+    server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
+    yield server.mounted / "storage-pools/fast"
+    place = server.mounted / "storage-pools/fast"  # The daemon may have been restarted.
+    assert place.is_mount() and [*place.glob("*/*")] == []
+    server.delete("/1.0/storage-pools/fast")
+
+
+@pytest.mark.usefixtures("fast")
+def test_truncated_migration_creates_no_container(server: Daemon) -> None:
+    whole = stream()
+    for sent in ([whole[:-9]], [whole], [whole, whole[:-9]], [whole, b"nonsense"]):
+        with pytest.raises(ApiError, match="Error transferring container data"):
+            push_container(server, *sent, snapshots=(Snapshot("old"),))
+    assert server.get("/1.0/containers") == []
+
+
+@pytest.mark.usefixtures("fast")
+def test_migration_stream_cannot_write_outside_volume(server: Daemon, outside: Outside) -> None:
+    number, top = struct.pack("<Q", 9), str(outside.path).encode()
+    for commands in (
+        [command(SYMLINK, _15=b"out", _3=number, _17=top), command(MKFILE, _15=b"out/evil", _3=number)],
+        [command(MKFILE, _15=b"../" * 20 + top + b"/evil", _3=number)],
+        [command(LINK, _15=b"stolen", _17=b"../" * 20 + top + b"/secret")],
+    ):
+        with pytest.raises(ApiError, match=r"receiving .* failed"):
+            push_container(server, stream(*commands))
+        assert outside.is_untouched()
+    push_container(server, stream())  # Without the malicious commands, the stream is valid.
+    server.delete("/1.0/containers/thief")
+
+
+def test_migration_stream_cannot_substitute_other_container_for_snapshot(
+    server: Daemon, guest: Guest, fast: Path
+) -> None:
+    server.lxc("copy", guest.name, "victim", "--storage", "fast")
+    commands = (
+        command(RENAME, _15=b"../../0", _16=b"../../before"),
+        command(SYMLINK, _15=b"../../0", _3=struct.pack("<Q", 9), _17=b"../../containers"),
+    )
+    with pytest.raises(ApiError, match="thief/old does not contain exactly one subvolume"):
+        push_container(server, stream(name=b"victim"), stream(*commands), snapshots=(Snapshot("old"),))
+    server.delete("/1.0/containers/victim")
+
+
+@pytest.mark.usefixtures("fast")
+def test_migrated_nested_subvolume_cannot_escape_through_symlink(server: Daemon, outside: Outside) -> None:
+    """The source chooses both the subvolume's path and the files along that path."""
+    number, top = struct.pack("<Q", 9), str(outside.path).encode()
+    whole, inner = (
+        stream(command(SYMLINK, _15=b"out", _3=number, _17=top)),
+        stream(command(MKFILE, _15=b"evil", _3=number)),
+    )
+    for place in ("/out", "/out/more", "/" + "../" * 20 + str(outside.path), f"/$(touch {outside.path}/evil)"):
+        said = json.dumps({"subvolumes": [{"path": "/", "snapshot": ""}, {"path": place, "snapshot": ""}]}).encode()
+        with suppress(ApiError):
+            push_container(server, said, whole, inner, listed=True)
+            server.delete("/1.0/containers/thief")
+        assert outside.is_untouched()
+
+
+@pytest.mark.usefixtures("fast")
+def test_out_of_range_idmap_does_not_prevent_daemon_startup(server: Daemon) -> None:
+    """At startup, the daemon resumes an ownership shift that the previous process did not finish."""
+    for first in (-5, 2**31 - 1):
+        push_container(server, stream(), idmap=(Entry(True, True, Hostid=0, Nsid=first, Maprange=2**31 - 1),))
+        with pytest.raises(ApiError, match="Failed to start container"):  # The container has no init.
+            server.put("/1.0/containers/thief/state", {"action": "start"})
+        server.terminate()
+        server.start().wait_ready()
+        server.delete("/1.0/containers/thief")
+
+
+@requires_criu
+@pytest.mark.usefixtures("fast")
+def test_migrated_snapshot_checkpoint_must_be_regular_files(server: Daemon, outside: Outside) -> None:
+    """Host root changes the ownership of these files before a restore."""
+    number, top = struct.pack("<Q", 9), str(outside.path).encode()
+    for commands in (
+        [command(SYMLINK, _15=b"state", _3=number, _17=top)],
+        [command(MKDIR, _15=b"state", _3=number), command(SYMLINK, _15=b"state/x", _3=number, _17=top + b"/secret")],
+        [],
+    ):
+        with pytest.raises(ApiError, match="Invalid checkpoint"):
+            push_container(server, stream(*commands), stream(), snapshots=(Snapshot("old", stateful=True),))
+        assert outside.is_untouched()
+    assert server.get("/1.0/containers") == []

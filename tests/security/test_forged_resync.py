@@ -1,0 +1,93 @@
+"""A member that lost its database asks a removed server for a copy, unaware of the removal."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.harness.daemons import Cluster, within
+from tests.integration.cluster.test_delayed_peer_requests import cluster as cluster
+from tests.integration.conftest import host_of
+
+pytestmark = pytest.mark.slow
+
+_LIE = """
+import socket, ssl, sys
+from contextlib import suppress
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[1] + "/server.crt", sys.argv[1] + "/server.key")
+server = context.wrap_socket(socket.create_server(("", 8443)), server_side=True)
+store = b'{"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1}'
+body = b'{"metadata": %s, "ballast": [%s0]}' % (store, b"[[[[[[[[[[]]]]]]]]]]," * int(sys.argv[2]))
+print("listening", flush=True)
+while True:
+    with suppress(OSError), server.accept()[0] as stream:
+        if b"forged" in (said := stream.recv(65536)):
+            break
+        if b"/refetch" in said:
+            stream.sendall(b"HTTP/1.1 200 X\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (len(body), body))
+"""
+_BUSY = """
+import trio
+from lxdnode.node import cli
+from lxdnode.node.cluster.membership import Membership
+refetch = Membership.begin_resync
+async def slowly(*arguments):
+    await trio.sleep(1)
+    return await refetch(*arguments)
+Membership.begin_resync = slowly
+cli.main()
+"""
+_FAR = """
+import trio
+from lxdnode.node import cli
+from lxdnode.raft.errors import Stale
+from lxdnode.raft.node import BARRIER_TIMEOUT
+from lxdnode.raft.node import RaftNode
+barrier, commit = RaftNode.barrier, RaftNode.commit
+async def confirm_slowly(log, timeout=BARRIER_TIMEOUT):
+    with trio.move_on_after(timeout):
+        await trio.sleep(0.6)
+        return await barrier(log, timeout)
+    raise Stale(log.state.index)
+async def commit_slowly(*arguments):
+    await trio.sleep(0.6)
+    return await commit(*arguments)
+RaftNode.barrier, RaftNode.commit = confirm_slowly, commit_slowly
+cli.main()
+"""
+
+
+def test_huge_forged_response_does_not_crowd_out_honest_members(cluster: Cluster) -> None:
+    """Decoding the response would take longer than the timeout for the other members' responses."""
+    _assert_forged_database_rejected(cluster, _BUSY, ballast=3 << 20)
+
+
+def test_forged_database_is_rejected_when_quorum_is_slow(cluster: Cluster) -> None:
+    """The honest member can commit changes but cannot confirm a read in time."""
+    _assert_forged_database_rejected(cluster, _FAR, ballast=0)
+
+
+def _assert_forged_database_rejected(cluster: Cluster, honest_program: str, *, ballast: int) -> None:
+    gone, honest, away = cluster.members
+    away.terminate()
+    honest.delete(f"/1.0/cluster/members/{gone.name}?force=1")
+    gone.terminate()
+    honest.terminate()
+    honest.program = [sys.executable, "-c", honest_program]
+    honest.start().wait_ready()
+    shutil.rmtree(away.directory / "raft")
+    argv = [*host_of(gone).enter, sys.executable, "-c", _LIE, str(gone.directory), str(ballast)]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as liar:
+        try:
+            assert liar.stdout is not None and liar.stdout.readline()
+            away.start()
+            within(
+                90, "it believes one", lambda: liar.poll() is not None or "resynchronization complete" in away.output()
+            )
+            assert liar.poll() is None, "it has come for the forged store"
+        finally:
+            liar.kill()
+    away.wait_ready().post("/1.0/profiles", {"name": "after"})
+    assert honest.get("/1.0/profiles/after")

@@ -1,0 +1,71 @@
+"""Attacks by container root on an Open vSwitch bridge, whose userspace datapath also passes frames to the host."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.namespaces import run
+from tests.harness.openvswitch import OpenVSwitch
+from tests.integration.conftest import POOL, PREFIX, PROFILE, host_of
+from tests.security.conftest import Guest
+from tests.security.test_bridge_ports import (
+    _ALL,
+    _NIC,
+    _PAST,
+    _addresses,
+    _datagram,
+    _enter,
+    _firewalled,
+    _frame,
+    _received_by_host,
+)
+
+pytestmark = pytest.mark.lab
+_CONFIG = {"bridge.driver": "openvswitch", "ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}
+
+
+@pytest.fixture(scope="module")
+def server(directory: Path) -> Iterator[Daemon]:
+    """A server whose network uses Open vSwitch."""
+    made = Cluster(directory / "w", 1, PREFIX + "w", "10.97.0")
+    made[1].extra = {"OVS_RUNDIR": str(directory / "ovs")}
+    switch = None
+    try:
+        made.start()
+        switch = OpenVSwitch(directory / "ovs", host_of(made[1]).enter)
+        made[1].post("/1.0/storage-pools", POOL)
+        made[1].post("/1.0/networks", {"name": "lxdbr0", "config": _CONFIG})
+        made[1].put("/1.0/profiles/default", PROFILE)
+        yield made[1]
+    finally:
+        made.stop()
+        if switch:
+            switch.stop()
+
+
+@pytest.mark.parametrize("moment", ["from the start", "plugged"])
+def test_container_cannot_bypass_vlan_or_bridge_firewall(guest: Guest, moment: str) -> None:
+    nic = _NIC | {"vlan": "7"}
+    guest.add_devices(eth0=nic if moment == "from the start" else {"type": "none"})
+    guest.power("start")
+    guest.add_devices(eth0=nic)
+    packets = [_datagram(*_addresses(guest), b"four"), _datagram("fe80::bad", "ff02::1", b"six")]
+    with _firewalled(guest):
+        assert _received_by_host(guest, *(_frame(_ALL, one) for one in packets)) == []
+
+
+def test_port_filter_is_restored_after_switch_to_native_bridge(guest: Guest) -> None:
+    """Open vSwitch removes the filters of its ports."""
+    guest.add_devices(eth0=_NIC)
+    guest.power("start")
+    nobody = _datagram("0.0.0.0", "255.255.255.255", b"nobody")
+    guest.server.lxc("network", "set", "lxdbr0", "bridge.driver", "native")
+    try:
+        within(20, "the port is in the bridge", lambda: run(*_enter(guest), "ip", "link", "show", "master", "lxdbr0"))
+        assert _received_by_host(guest, _frame(_ALL, nobody)) == ["nobody"]
+        with _firewalled(guest):
+            assert _received_by_host(guest, _frame(_PAST, nobody)) == []
+    finally:
+        guest.server.lxc("network", "set", "lxdbr0", "bridge.driver", "openvswitch")

@@ -1,0 +1,103 @@
+"""Container root tries to keep devices that a profile update removes."""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import within
+from tests.security.conftest import Guest, Outside
+from tests.security.test_device_revocation import liblxc_blocked, node, profile
+from tests.security.test_exec import hung_fuse_mount, mount_namespace
+
+__all__ = ["node", "profile"]
+pytestmark = pytest.mark.slow
+DOOR = {"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:9"}
+LISTENS = "grep -q ':1F90 00000000:0000 0A' /proc/net/tcp"
+
+
+def test_disk_removed_during_reboot_is_detached(guest: Guest, profile: str, outside: Outside) -> None:
+    """The start has already read the configuration, and the update finds no running container."""
+    starting = guest.server.directory / "devices" / guest.name / "starting"
+    guest.power("start")
+    assert guest.run("cat /srv/shared/files/secret") == (0, outside.secret)
+    guest.run("(sleep 1; reboot -f) >/dev/null 2>&1 &")
+    deadline = time.monotonic() + 20
+    while not starting.exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+    guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
+    within(20, "it runs again", lambda: not starting.exists())
+    within(10, "the disk has gone", lambda: guest.run("test ! -e /srv/shared/files/secret") == (0, ""))
+
+
+def test_hung_fuse_does_not_block_update_of_other_container(guest: Guest, profile: str, fuse: None) -> None:
+    server, other = guest.server, Guest(guest.server, f"{guest.name}-later")
+    server.lxc("copy", guest.name, other.name)
+    try:
+        server.lxc("start", guest.name, other.name)
+        with hung_fuse_mount(guest, mount_namespace(guest), "/srv"):
+            server.lxc("profile", "device", "remove", profile, "files")
+            assert other.run("test ! -e /srv/shared/files/secret") == (0, "")
+            server.lxc("profile", "device", "add", profile, "zero", "unix-char", "source=/dev/zero", "path=/next")
+            assert other.run("test -c /next") == (0, "")
+    finally:
+        server.lxc("delete", "--force", other.name)
+
+
+def starts_a_proxy(guest: Guest) -> bool:
+    """Return whether the daemon has a child that is becoming a proxy process."""
+    assert guest.server.process is not None
+    with suppress(OSError):
+        for children in Path(f"/proc/{guest.server.process.pid}/task").glob("*/children"):
+            if any(b"forwarder" in Path("/proc", pid, "cmdline").read_bytes() for pid in children.read_text().split()):
+                return True
+    return False
+
+
+def test_proxy_removed_during_reboot_is_stopped(guest: Guest, profile: str) -> None:
+    """The update finds no proxy process yet, and the start goes on to create one."""
+    guest.server.put(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
+    guest.power("start")
+    assert guest.run(LISTENS) == (0, "")
+    guest.run("(sleep 1; reboot -f) >/dev/null 2>&1 &")
+    starting, deadline = guest.server.directory / "devices" / guest.name / "starting", time.monotonic() + 20
+    while not (starting.exists() and starts_a_proxy(guest)):
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+    guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
+    within(20, "it runs again", lambda: not starting.exists())
+    within(5, "the proxy has gone", lambda: guest.run(LISTENS) == (1, ""))
+
+
+def test_proxy_is_removed_even_if_disk_unmount_fails(guest: Guest, profile: str) -> None:
+    guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
+    guest.power("start")
+    assert guest.run(f"mv /srv/shared /srv/kept && touch /srv/shared && {LISTENS}") == (0, "")
+    assert guest.server.lxc("profile", "device", "remove", profile, "files", "door", check=False).returncode
+    assert guest.run(LISTENS) == (1, "")
+
+
+def test_proxy_is_removed_even_if_limit_update_fails(guest: Guest, profile: str) -> None:
+    """With cgroup v1, the kernel rejects a memory limit below the current usage."""
+    guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
+    guest.power("start")
+    fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
+    assert guest.run(f"{fill} && {LISTENS}") == (0, "")
+    if not guest.server.lxc("profile", "set", profile, "limits.memory", "32MB", check=False).returncode:
+        pytest.skip("this kernel takes a limit below what is in use")
+    assert guest.server.lxc("profile", "device", "remove", profile, "door", check=False).returncode
+    assert guest.run(LISTENS) == (1, "")
+
+
+def test_proxy_is_removed_even_if_liblxc_is_blocked(guest: Guest, profile: str, node: Path) -> None:
+    """Any host user can block liblxc, so removing a proxy must not wait for a device cgroup update."""
+    stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick"}
+    guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR, "stick": stick}})
+    guest.power("start")
+    sockets = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}/net/tcp")
+    assert ":1F90 " in sockets.read_text()
+    with liblxc_blocked(guest):
+        guest.server.lxc("profile", "device", "remove", profile, "door", "stick", check=False)
+        within(45, "the proxy has gone", lambda: ":1F90 " not in sockets.read_text())

@@ -1,0 +1,98 @@
+"""No container process runs if the ingress filter cannot be installed on the container's veth."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.integration.conftest import BRIDGE, POOL, PREFIX, PROFILE
+from tests.integration.faults.test_instance_endurance import create, is_clean
+from tests.security.conftest import Guest
+
+_NIC = {"type": "nic", "name": "eth1", "nictype": "bridged", "parent": "lxdbr0", "host_name": "vethkilled"}
+_PROGRAM = """\
+import os, runpy, socket
+from lxdnode.drivers.lxc import netlink
+real = netlink.set_ingress_filter
+def faulty(index, steps):
+    fault = os.environ["LXD_DIR"] + ".fault"
+    if socket.if_indextoname(index) == "vethkilled" and os.path.exists(fault):
+        what = open(fault).read()
+        os.unlink(fault)
+        steps = steps[:1] if what == "refuse" else os._exit(9)
+    real(index, steps)
+netlink.set_ingress_filter = faulty
+runpy.run_path({!r}, run_name="__main__")
+"""
+"""A daemon that, once, either crashes at the filter of `_NIC` or submits a filter that the kernel rejects."""
+_ERROR_PATTERN = "Failed to add a tc filter to vethkilled .* cls_bpf"
+
+
+@pytest.fixture(scope="module")
+def server(directory: Path) -> Iterator[Daemon]:
+    made = Cluster(directory / "g", 1, PREFIX + "g", "10.96.0")
+    made[1].program = [sys.executable, "-c", _PROGRAM.format(*made[1].program)]
+    try:
+        made.start()
+        made[1].post("/1.0/storage-pools", POOL)
+        made[1].post("/1.0/networks", BRIDGE)
+        made[1].put("/1.0/profiles/default", PROFILE)
+        yield made[1]
+    finally:
+        made.stop()
+
+
+@pytest.fixture
+def guest(server: Daemon, fingerprint: str) -> Iterator[Guest]:
+    """A container with a unique name, because the tests search the whole machine for its leftovers."""
+    create(server, "unguarded", fingerprint)
+    yield Guest(server, "unguarded")
+    server.lxc("delete", "--force", "unguarded", check=False)
+
+
+def _arm(guest: Guest, fault: str) -> None:
+    Path(f"{guest.server.directory}.fault").write_text(fault)
+
+
+def _watch(guest: Guest) -> Path:
+    """Return the path of a marker file that is created once a start has set up its interfaces."""
+    marker = Path(f"{guest.server.directory}.begun")
+    marker.unlink(missing_ok=True)
+    guest.server.patch(guest.url, {"config": {"raw.lxc": f"lxc.hook.start-host = touch {marker}"}})
+    return marker
+
+
+def test_start_fails_if_kernel_rejects_filter(guest: Guest) -> None:
+    guest.add_devices(eth1=_NIC)
+    begun = _watch(guest)
+    _arm(guest, "refuse")
+    with pytest.raises(ApiError, match=f"^Failed to start container unguarded: {_ERROR_PATTERN}"):
+        guest.power("start")
+    within(10, "nothing of it is left", lambda: is_clean(guest.server, guest.name))
+    assert not begun.exists()
+    guest.power("start")
+    assert begun.exists()
+
+
+def test_nic_hotplug_fails_if_kernel_rejects_filter(guest: Guest) -> None:
+    guest.power("start")
+    _arm(guest, "refuse")
+    with pytest.raises(ApiError, match=_ERROR_PATTERN):
+        guest.add_devices(eth1=_NIC)
+    assert guest.server.get(f"{guest.url}/state")["network"].keys() == {"eth0", "lo"}
+
+
+def test_start_aborts_if_daemon_crashes_before_filter(guest: Guest) -> None:
+    guest.add_devices(eth1=_NIC)
+    begun, log = _watch(guest), guest.server.directory / "logs" / guest.name / "lxc.log"
+    _arm(guest, "fall")
+    with pytest.raises(OSError):
+        guest.power("start")
+    within(10, "liblxc gives up", lambda: "Failed to create the network" in log.read_text())
+    assert not begun.exists()
+    guest.server.kill()
+    guest.server.start().wait_ready()
+    within(10, "nothing of it is left", lambda: is_clean(guest.server, guest.name))
+    guest.power("start")

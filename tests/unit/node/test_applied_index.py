@@ -1,0 +1,98 @@
+"""The persisted applied index: its use at startup, and that it never decreases."""
+
+import os
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.node.store.applied_index import WatermarkWriter, read_watermark
+from lxdnode.raft.fsm.transaction import NO_OP, Members, pack
+from lxdnode.raft.storage.log import AppliedWatermark, Identity, RaftLog, SegmentHeader
+
+OWN = Identity("cluster", 1, 1)
+
+
+def journal(*voters: int) -> RaftLog:
+    """Return a log with the durable entries 2 to 5 of term 3, none of them known to be committed."""
+    made = RaftLog(SegmentHeader(OWN, 1, 0, Members(voters), 3, None))
+    for index in range(2, 6):
+        made.add(NO_OP, index, 3)
+    made.take_batch()
+    made.mark_durable()
+    return made
+
+
+def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> WatermarkWriter:
+    state, bookmark = SimpleNamespace(index=applied), AppliedWatermark(identity, applied, 3)
+    store: Any = SimpleNamespace(log=SimpleNamespace(identity=identity, state=state, bookmark=lambda: bookmark))
+    return WatermarkWriter(directory, store)
+
+
+@pytest.mark.parametrize(
+    ("bookmark", "commit"),
+    [
+        (AppliedWatermark(OWN, 4, 3), 4),
+        (AppliedWatermark(OWN, 4, 4), 1),
+        (AppliedWatermark(OWN, 6, 3), 1),
+        (AppliedWatermark(Identity("cluster", 2, 1), 4, 3), 1),
+    ],
+    ids=["held", "another entry is there", "not held", "of another epoch"],
+)
+def test_matching_applied_index_advances_commit_index(bookmark: AppliedWatermark, commit: int) -> None:
+    (found := journal(1, 2, 3)).restore_watermark(bookmark)
+    assert found.commit == commit
+
+
+def test_applied_index_is_needed_until_sole_voter_config_is_durable() -> None:
+    """A restart would find three voters and apply only the entries known to be committed."""
+    (found := journal(1, 2, 3)).add(pack([], 1, Members((1,))), 6, 3)
+    assert found.members.voters == (1,) and found.watermark(5) == AppliedWatermark(OWN, 5, 3)
+
+
+def test_sole_voter_needs_no_applied_index() -> None:
+    assert journal(1).watermark(4) is None
+    assert journal(1, 2, 3).watermark(4) == journal(2).watermark(4) == AppliedWatermark(OWN, 4, 3)
+
+
+def test_older_state_does_not_decrease_applied_index(tmp_path: Path) -> None:
+    bookmarker(tmp_path, 9).advance_blocking()
+    (behind := bookmarker(tmp_path, 7)).advance_blocking()
+    assert behind.is_ahead and read_watermark(tmp_path) == AppliedWatermark(OWN, 9, 3)
+    assert not bookmarker(tmp_path, 9).is_ahead
+
+
+def test_applied_index_of_another_log_is_replaced(tmp_path: Path) -> None:
+    bookmarker(tmp_path, 9).advance_blocking()
+    (joined := bookmarker(tmp_path, 2, other := Identity("other", 1, 4))).advance_blocking()
+    assert not joined.is_ahead and read_watermark(tmp_path) == AppliedWatermark(other, 2, 3)
+
+
+def test_empty_file_after_power_loss_is_ignored(tmp_path: Path) -> None:
+    (tmp_path / "bookmark").touch()
+    assert read_watermark(tmp_path) is None
+
+
+async def test_concurrent_updates_share_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Writing a local state file waits for these updates on the event loop."""
+    syncs, state = list[int](), SimpleNamespace(index=0)
+
+    def sync(file: int) -> None:
+        syncs.append(file)
+        time.sleep(0.3)
+
+    monkeypatch.setattr(os, "fdatasync", sync)
+    store: Any = SimpleNamespace(log=SimpleNamespace(bookmark=lambda: AppliedWatermark(OWN, state.index, 3)))
+    moved = WatermarkWriter(tmp_path, store)
+    async with trio.open_nursery() as nursery:
+        for index in range(1, 11):
+            state.index = index
+            nursery.start_soon(moved.advance)
+            await trio.testing.wait_all_tasks_blocked()
+        state.index = 11
+        moved.advance_blocking()
+    assert len(syncs) <= 3 and read_watermark(tmp_path) == AppliedWatermark(OWN, 11, 3)

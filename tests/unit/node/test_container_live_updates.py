@@ -1,0 +1,45 @@
+"""Scheduling of live updates to running containers."""
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.instances.running.live_update import LiveUpdateQueue
+
+
+async def test_stalled_updates_do_not_block_others_or_lose_requests(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    goes_on, begun = trio.Event(), list[str]()
+
+    async def apply(id: str) -> None:
+        begun.append(id)
+        if id != "other":
+            await goes_on.wait()
+
+    updates = LiveUpdateQueue(apply, nursery.start_soon)
+    for number in range(10):
+        updates.schedule(str(number))
+    await trio.testing.wait_all_tasks_blocked()
+    assert len(begun) == 4
+    with trio.fail_after(2):
+        await updates.schedule("other").wait()
+    again = updates.schedule("0")
+    assert updates.schedule("0") is again
+    goes_on.set()
+    await again.wait()
+    assert begun.count("0") == 2
+
+
+async def test_failure_reaches_waiter_and_next_update_runs(nursery: trio.Nursery) -> None:
+    failures = [DriverError("it is in the way")]
+
+    async def apply(id: str) -> None:
+        if failures:
+            raise failures.pop()
+
+    updates = LiveUpdateQueue(apply, nursery.start_soon)
+    with pytest.raises(DriverError, match="in the way"):
+        await updates.schedule("c1").wait()
+    await updates.schedule("c1").wait()

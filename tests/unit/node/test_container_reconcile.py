@@ -1,0 +1,88 @@
+"""Reconciliation of local containers with their records, on a fake shared pool."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import trio
+
+from lxdnode.node.instances.intents import MOVES, MoveIntent
+from lxdnode.node.instances.reconcile import ContainerReconciler
+from lxdnode.node.instances.records import CONTAINERS, KIND, Container
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.state import Locks
+from lxdnode.node.store.tables import Tx
+from tests.harness.fakes.db import FakeDatabase
+
+
+class Host:
+    """Fakes for member 1's running containers and for its use of a shared pool."""
+
+    def __init__(self, directory: Path) -> None:
+        self.documents, self.notes, self.done = FakeDatabase(), LocalState(directory), list[tuple[str, str]]()
+        store = SimpleNamespace(view=lambda: self.documents.view)
+        node = SimpleNamespace(member=1, store=store, notes=self.notes, locks=Locks())
+        found = trio.Event()
+        found.set()
+        runner = SimpleNamespace(found=found, apply=self._note("apply"), end=self._note("end"))
+        data = SimpleNamespace(leave=self._note("leave"))
+        shared = SimpleNamespace(containers=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], has_lost=_no)
+        storage, containers = SimpleNamespace(shared=shared), SimpleNamespace(runner=runner, data=data)
+        self.changes = ContainerReconciler(cast(Any, node), cast(Any, storage), cast(Any, containers))
+
+    def _note(self, what: str) -> Any:
+        async def note(one: str | Container, *_: object) -> None:
+            self.done.append((what, one if isinstance(one, str) else one.name))
+
+        return note
+
+    def has(self, member: int) -> None:
+        """Record `member` as the location of the container."""
+
+        def write(draft: Tx) -> None:
+            if draft.find(KIND, "c") is None:
+                draft.register_name(KIND, "c", "id")
+            draft.put(CONTAINERS, "id", Container(name="c", member=member, pool="ceph"))
+
+        self.documents.transact(write)
+
+
+async def _no(pool: str, name: str) -> bool:
+    return False
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(tmp_path)
+
+
+async def test_local_container_is_reconciled(host: Host) -> None:
+    host.has(member=1)
+    await host.changes.apply("id")
+    assert host.done == [("apply", "id")]
+
+
+async def test_container_taken_over_by_another_member_is_stopped(host: Host) -> None:
+    host.has(member=2)
+    await host.changes.apply("id")
+    assert host.done == [("end", "c"), ("leave", "c")]
+
+
+async def test_startup_detects_earlier_takeover(host: Host) -> None:
+    host.has(member=2)
+    for id in host.changes.reconciler().ids():
+        await host.changes.apply(id)
+    assert host.done == [("end", "c"), ("leave", "c")]
+
+
+async def test_container_being_moved_is_left_alone(host: Host) -> None:
+    host.notes.put(MOVES, "id", MoveIntent("send", "ceph", "c", []))
+    host.has(member=2)
+    await host.changes.apply("id")
+    assert host.done == []
+
+
+async def test_container_without_record_keeps_running(host: Host) -> None:
+    await host.changes.apply("id")
+    assert host.done == []

@@ -1,0 +1,28 @@
+"""Retry backoff when a container's lxcfs files cannot be remounted."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+from structlog.testing import capture_logs
+from trio.testing import MockClock
+
+from lxdnode.drivers.devices.registry import LXCFS
+from lxdnode.drivers.lxc.config_file import Mount
+from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
+from lxdnode.node.instances.running.host_watch import LxcfsWatcher
+
+
+async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path, autojump_clock: MockClock) -> None:
+    """The remount fails because the container's directory for device state is missing."""
+    there = AttachedDevice({"type": "lxcfs", "number": "1"}, [Mount(Path("/var/lib/lxcfs/proc/stat"), "/proc/stat")])
+    running = SimpleNamespace(name="c1", alive=True, init=SimpleNamespace(pid=0))
+    live: Any = SimpleNamespace(running=running, plugged={LXCFS: there}, lock=trio.Lock())
+    live.save_attached_devices = lambda file: save_attached_devices(file, live.plugged)
+    spawner: Any = None
+    with capture_logs() as said, trio.move_on_after(4 * 3600):
+        await LxcfsWatcher(tmp_path, {"c1": live}).run(spawner)
+    pauses = [entry["retry_in"] for entry in said if "retry_in" in entry]
+    assert pauses[:4] == [4, 8, 16, 32]
+    assert pauses[-1] == 3600 and len(pauses) < 20

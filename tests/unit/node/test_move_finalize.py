@@ -1,0 +1,35 @@
+"""Finalizing a takeover whose initial transaction has an unknown outcome, without a real Ceph pool."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import trio
+
+from lxdnode.node.instances.intents import MOVES, MoveIntent
+from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.moves.finalize import MoveFinalizer
+from lxdnode.node.instances.records import CONTAINERS, Container
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.state import Locks
+from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.node import RaftNode
+from tests.harness.raft.cluster import change
+from tests.harness.raft.transactions import member_put
+
+
+async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path, nursery: trio.Nursery) -> None:
+    log = RaftNode.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
+    await nursery.start(log.run)
+    store, abandoned = Store(log, 1), Container(name="c", member=2, pool="ceph")
+    await store.transact(lambda draft: draft.put(CONTAINERS, "id", abandoned), requestor="test", request="create")
+    node: Any = SimpleNamespace(store=store, member=1, notes=LocalState(tmp_path), locks=Locks(), directory=tmp_path)
+    node.notes.put(MOVES, "id", MoveIntent("take", "ceph", "c", []))
+    move_db.begin(late := Tx(log.state), "id", "c", "operation", is_abandoned=True)
+
+    await MoveFinalizer(node, AsyncMock(), AsyncMock()).recover(nursery)
+    assert not node.notes.names(MOVES)
+    await log.commit(late.transaction("test", "begin", 1))
+    assert store.view().get(CONTAINERS, "id") == abandoned

@@ -1,0 +1,67 @@
+"""Validation of pool and volume configuration keys, with LXD's error messages."""
+
+import pytest
+
+from lxdnode.drivers.config import InvalidKey
+from lxdnode.drivers.storage import keys
+
+
+@pytest.mark.parametrize(
+    ("driver", "config", "words"),
+    [
+        ("dir", {"sorce": "x"}, "Invalid storage pool configuration key: sorce"),
+        ("dir", {"size": "1GB"}, "the key size cannot be used with DIR storage pools"),
+        ("dir", {"btrfs.mount_options": "ro"}, "the key btrfs.mount_options cannot be used with DIR storage pools"),
+        ("ceph", {"size": "1GB"}, "the key size cannot be used with CEPH storage pools"),
+        ("btrfs", {"lvm.vg_name": "x"}, "the key lvm.vg_name cannot be used with BTRFS storage pools"),
+        ("zfs", {"volume.size": "1GB"}, "the key volume.size cannot be used with ZFS storage pools"),
+        (
+            "lvm",
+            {"volume.zfs.use_refquota": "true"},
+            "the key volume.zfs.use_refquota cannot be used with LVM storage pools",
+        ),
+        ("lvm", {"size": "1G"}, "Invalid value: 1G"),
+        ("lvm", {"lvm.use_thinpool": "no", "lvm.thinpool_name": "x"}, 'the key "lvm.use_thinpool" cannot be set'),
+    ],
+)
+def test_pool_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], words: str) -> None:
+    with pytest.raises(InvalidKey, match=words):
+        keys.check_pool(driver, config)
+
+
+@pytest.mark.parametrize(
+    ("driver", "config", "words"),
+    [
+        ("dir", {"size": "1GB"}, "the key size cannot be used with dir storage volumes"),
+        ("btrfs", {"block.filesystem": "xfs"}, "the key block.filesystem cannot be used with btrfs storage volumes"),
+        ("lvm", {"zfs.use_refquota": "on"}, "the key volume.zfs.use_refquota cannot be used with non zfs"),
+        ("dir", {"x": "y"}, "Invalid storage volume configuration key: x"),
+        ("dir", {"volatile.idmap.last": "0"}, "Invalid id map: "),
+    ],
+)  # fmt: skip
+def test_volume_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], words: str) -> None:
+    with pytest.raises(InvalidKey, match=words):
+        keys.check_volume(driver, config)
+
+
+def test_valid_config_is_accepted() -> None:
+    keys.check_pool("dir", {"source": "/x", "rsync.bwlimit": "10", "user.note": "x"})
+    keys.check_pool("lvm", {"size": "10GB", "volume.size": "1GiB", "lvm.use_thinpool": "true"})
+    keys.check_volume("lvm", {"size": "10GB", "block.filesystem": "xfs"})
+
+
+def test_some_keys_are_immutable() -> None:
+    assert keys.immutable_pool_keys("dir", ["source", "rsync.bwlimit", "user.x"]) == ["source"]
+    assert keys.immutable_volume_keys("dir", ["size", "user.x"]) == ["size"]
+    assert keys.immutable_volume_keys("btrfs", ["size"]) == []
+    assert keys.immutable_pool_keys("lvm", ["lvm.vg_name", "lvm.thinpool_name", "lvm.use_thinpool"]) == [
+        "lvm.use_thinpool"
+    ]
+    assert keys.immutable_volume_keys("lvm", ["block.mount_options", "block.filesystem"]) == ["block.filesystem"]
+
+
+def test_copy_keeps_keys_supported_by_target_driver() -> None:
+    config = {"size": "1GB", "block.filesystem": "xfs", "user.x": "y", "zfs.use_refquota": "true"}
+    assert keys.copied_volume_keys("btrfs", config) == {"size": "1GB"}
+    assert keys.copied_volume_keys("dir", config) == {}
+    assert keys.known_volume_keys("dir", config | {"snapshots.schedule": "@daily"}) == {"user.x": "y"}

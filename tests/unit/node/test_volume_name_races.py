@@ -1,0 +1,257 @@
+"""When two operations race for a custom volume name, the loser must not delete the winner's data.
+
+The Ceph commands are faked, but the driver code shared with LVM and ZFS is real.
+"""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.ceph.driver import Ceph
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.local_state import LocalState
+from lxdnode.node.state import Locks
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import KIND, POOLS, PREFIX, VOLUMES, Pool, Volume
+from lxdnode.node.storage.volumes import Volumes
+from lxdnode.node.store.applied_index import WatermarkWriter
+from lxdnode.node.store.retry_queue import RetryQueue
+from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import Tx
+from tests.harness.raft.cluster import Cluster, within
+
+
+class FakeCeph(Ceph):
+    """A fake Ceph driver. `images` maps names to content, and a command waits while `held` has an event for it."""
+
+    images: dict[str, str]
+    held: defaultdict[str, list[trio.Event]]
+
+    async def _tool(self, tool: str, new: HostVolume) -> None:
+        if self.held[tool]:
+            await self.held[tool].pop().wait()
+        if new.name in self.images:
+            raise DriverError("rbd: File exists")
+
+    async def _list_volumes(self) -> list[HostVolume]:
+        return [HostVolume(Kind.CUSTOM, name) for name in self.images]
+
+    async def _make(self, volume: HostVolume) -> None:
+        await self._tool("make", volume)
+        self.images[volume.name] = ""
+
+    async def _rename(self, volume: HostVolume, renamed: HostVolume) -> None:
+        await self._tool("rename", renamed)
+        self.images[renamed.name] = self.images.pop(volume.name)
+        for waits in self.held.pop("renamed", []):
+            await waits.wait()
+
+    async def _destroy(self, volume: HostVolume) -> None:
+        self.images.pop(volume.name, None)
+
+    async def _nothing(self, *arguments: object) -> None:
+        """Do nothing: there is no file system."""
+
+    # One function replaces three different signatures.
+    _mount = _unmount = set_quota = _nothing  # type: ignore[assignment]
+
+
+class SharedPoolCluster:
+    """Three members that share the pool `p`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.images: dict[str, str] = {}
+        self.held = defaultdict[str, list[trio.Event]](list)
+        self.one, self.two = (self.daemon(number) for number in (1, 2))
+
+    def daemon(self, number: int) -> Volumes:
+        log, folder = self.cluster.logs[number], self.cluster.directory / f"state{number}"
+        driver = FakeCeph(folder, "p", {})
+        driver.images, driver.held = self.images, self.held
+        driver.mount_point.mkdir(parents=True, exist_ok=True)
+        node: Any = SimpleNamespace(
+            store=Store(log, number), log=log, member=number, notes=LocalState(folder / "notes")
+        )
+        node.bookmark = WatermarkWriter(folder, node.store)
+        node.locks, node.arrears, node.wait_until_ready = Locks(), RetryQueue(), trio.lowlevel.checkpoint
+        pools: Any = SimpleNamespace(driver=lambda name: driver, held=lambda name: nullcontext())
+        return Volumes(node, pools)
+
+    async def make(self, member: Volumes, name: str) -> str:
+        """Create a volume with data and return its ID."""
+        await member.create("p", Volume(name=name, member=0, prefix=PREFIX), "test")
+        self.images[PREFIX + name] = f"data of {name}"
+        return volumes_db.ids_by_member(member._node.store.view(), "id", name)[member._node.member]
+
+    async def begin(self, tool: str, work: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
+        """Start `work` and pause it at the command `tool`, unless it fails first.
+
+        Return a function that finishes it.
+        """
+        goes_on, ended = trio.Event(), trio.Event()
+
+        async def run() -> None:
+            with suppress(NodeError, DriverError):
+                await work()
+            ended.set()
+
+        async def end() -> None:
+            goes_on.set()
+            await ended.wait()
+
+        self.held[tool].append(goes_on)
+        self.cluster.nursery.start_soon(run)
+        await within(5, lambda: ended.is_set() or not self.held[tool])
+        self.held[tool].clear()
+        return end
+
+
+@pytest.fixture
+async def place(tmp_path: Path, nursery: trio.Nursery) -> SharedPoolCluster:
+    def write(draft: Tx) -> None:
+        draft.register_name(KIND, "p", "id")
+        draft.put(POOLS, "id", Pool(name="p", driver="ceph", phase="created"))
+
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.bootstrap(3)
+    await Store(cluster.logs[1], 1).transact(write, requestor="test", request="create")
+    await within(5, lambda: all(Store(log, 1).view().find(KIND, "p") for log in cluster.logs.values()))
+    return SharedPoolCluster(cluster)
+
+
+async def test_concurrent_creation_on_two_members_is_rejected(place: SharedPoolCluster) -> None:
+    end = await place.begin("make", lambda: place.make(place.one, "x"))
+    with pytest.raises(NodeError, match="already exist"):
+        await place.make(place.two, "x")
+    await end()
+    assert place.images == {"default_x": "data of x"}
+
+
+@pytest.mark.parametrize("other", ["one", "two"])
+async def test_creation_does_not_delete_volume_being_renamed_to_its_name(place: SharedPoolCluster, other: str) -> None:
+    id = await place.make(place.one, "a")
+    end_rename = await place.begin("rename", lambda: place.one.rename("p", id, "x", "test"))
+    end_creation = await place.begin("make", lambda: place.make(getattr(place, other), "x"))
+    place.held["renamed"].append(later := trio.Event())
+    async with trio.open_nursery() as ending:
+        ending.start_soon(end_rename)
+        await within(5, lambda: "default_x" in place.images)
+        await end_creation()
+        later.set()
+    assert place.images == {"default_x": "data of a"}
+
+
+async def test_name_is_released_after_failure_or_crash(place: SharedPoolCluster) -> None:
+    id = await place.make(place.one, "a")
+    place.images["default_x"] = "unknown"
+    with pytest.raises(DriverError, match="already exists"):
+        await place.one.rename("p", id, "x", "test")
+    del place.images["default_x"]
+    await place.make(place.two, "x")
+    place.held["rename"].append(trio.Event())
+    async with trio.open_nursery() as dying:
+        dying.start_soon(place.one.rename, "p", id, "y", "test")
+        await within(5, lambda: not place.held["rename"])
+        dying.cancel_scope.cancel()
+    await place.daemon(1).recover()
+    await place.make(place.two, "y")
+    assert sorted(place.images.values()) == ["data of a", "data of x", "data of y"]
+
+
+async def test_partitioned_member_does_not_repeat_deletion(place: SharedPoolCluster) -> None:
+    """It missed the end of the deletion, and another member has since created a volume with that name."""
+    late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
+    id = await place.make(late, "x")
+    await late._transact(
+        "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id)
+    )
+    place.images.clear()
+    place.cluster.cut(late._node.member)
+    await other._transact("test", "forget", lambda draft: volumes_db.delete_records(draft, "id", id))
+    await place.make(other, "x")
+    assert late._node.store.view().get(VOLUMES, id, "id")
+    with pytest.raises(Unavailable):
+        await late.reconciler().reconcile(id)
+    assert place.images == {"default_x": "data of x"}
+
+
+async def test_waiting_reconciler_does_not_repeat_deletion_after_partition(place: SharedPoolCluster) -> None:
+    """Each deletion wakes the reconciler, which gets the volume's lock before the member sees the final commit."""
+    late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
+    id, locks = await place.make(late, "x"), late._node.locks
+
+    async def reconcile() -> None:
+        with suppress(Unavailable):
+            await late.reconciler().reconcile(id)
+
+    async with trio.open_nursery() as waiting, locks.hold(id, "delete"):
+        await late._transact(
+            "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id)
+        )
+        waiting.start_soon(reconcile)
+        await within(5, lambda: locks._locks[id].statistics().tasks_waiting > 0)
+        place.images.clear()
+        place.cluster.cut(late._node.member)
+        await other._transact("test", "forget", lambda draft: volumes_db.delete_records(draft, "id", id))
+        await place.make(other, "x")
+    assert place.images == {"default_x": "data of x"}
+
+
+async def _fail(*arguments: object) -> None:
+    raise DriverError("rbd: timed out")
+
+
+async def test_rename_is_rolled_back_if_mount_fails(place: SharedPoolCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    id = await place.make(place.one, "a")
+    monkeypatch.setattr(FakeCeph, "_mount", _fail)
+    with pytest.raises(DriverError):
+        await place.one.rename("p", id, "x", "test")
+    assert place.images == {"default_a": "data of a"}
+
+
+@pytest.mark.parametrize("then", ["restart", "rename"])
+async def test_failed_rename_rollback_is_finished_later(
+    place: SharedPoolCluster, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    id = await place.make(place.one, "a")
+
+    async def fall_silent(*arguments: object) -> None:
+        monkeypatch.setattr(FakeCeph, "_list_volumes", _fail)
+        await _fail()
+
+    monkeypatch.setattr(FakeCeph, "_mount", fall_silent)
+    with pytest.raises(DriverError):
+        await place.one.rename("p", id, "x", "test")
+    monkeypatch.undo()
+    await (place.daemon(1).recover() if then == "restart" else place.one.rename("p", id, "y", "test"))
+    assert place.images == {"default_a" if then == "restart" else "default_y": "data of a"}
+    await place.make(place.two, "x")
+
+
+async def test_rename_fails_if_volume_has_moved_to_another_member(place: SharedPoolCluster) -> None:
+    """The volume moved while the request was waiting for it."""
+    id = await place.make(place.one, "a")
+    await place.one._transact("test", "move", lambda draft: volumes_db.change_member(draft, "id", id, 2))
+    with pytest.raises(NodeError, match="is no longer on this member"):
+        await place.one.rename("p", id, "x", "test")
+    assert place.images == {"default_a": "data of a"}
+
+
+async def test_rename_waits_for_startup_recovery(place: SharedPoolCluster) -> None:
+    """It could otherwise overwrite the previous daemon's intent record, or evaluate it against stale records."""
+    id = await place.make(place.one, "a")
+    # This node is a SimpleNamespace, despite its declared type.
+    place.one._node.wait_until_ready = _fail  # type: ignore[method-assign]
+    with pytest.raises(DriverError):
+        await place.one.rename("p", id, "x", "test")
+    assert place.images == {"default_a": "data of a"}

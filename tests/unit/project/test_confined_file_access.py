@@ -1,0 +1,114 @@
+"""Untrusted file trees may be accessed only through `Root` or the sandbox (see drivers/DESIGN.md).
+
+Otherwise a symlink or device node in a container, image, backup or stream could act on the host. Every other call that
+opens a path or runs a program in the packages that handle such trees is listed here with a justification.
+"""
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import lxdnode
+
+TOP = Path(next(iter(lxdnode.__path__)))
+PACKAGES = (
+    "drivers/images",
+    "drivers/storage",
+    "node/instances",
+    "node/images",
+    "node/storage",
+    "node/migration",
+    "api",
+)
+_BY_PATH = re.compile(
+    r"(^|\.)(open|open_file|read_text|read_bytes|write_text|write_bytes|walk|fwalk|truncate)$"
+    r"|^run$|^command\.run|^(subprocess|shutil)\.(?!which)|(run|open)_process$"
+)
+_CONFINED = re.compile(r"^(jail|root|files|state|templates)\.")
+"""Matches calls that go through the sandbox or a `Root`."""
+_TARBALL = "the tarball itself"
+_OWN = "a file that the daemon has made, where no container comes"
+ALLOWED_CALLS = {
+    "api/forward.py: links.open": "a connection",
+    "api/routes/instance_exec.py: path.read_bytes": _OWN,
+    "api/routes/instance_files.py: open": "a descriptor of Root's",
+    "drivers/images/unpack.py: path.open": _TARBALL,
+    "drivers/images/pack.py: (scratch / kind).write_text": _OWN,
+    "drivers/images/pack.py: (texts / NAME).write_bytes": _OWN,
+    "drivers/images/metadata.py: open": "a descriptor of Root's",
+    "drivers/images/unpack.py: Path('/proc/self/uid_map').read_text": "the kernel's",
+    "drivers/images/unpack.py: gzip.open": _TARBALL,
+    "drivers/images/unpack.py: trio.open_file": _TARBALL,
+    "drivers/storage/archive.py: file.write_bytes": _OWN,
+    "drivers/storage/archive.py: open": _TARBALL,
+    "drivers/storage/archive.py: os.open": _TARBALL,
+    "drivers/storage/block.py: os.open": _OWN,
+    "drivers/storage/btrfs/disk.py: run": "the file system of a pool",
+    "drivers/storage/btrfs/driver.py: run": "mount and umount of a pool, and what holds its volumes",
+    "drivers/storage/btrfs/quotas.py: file.read_text": "the kernel's figures",
+    "drivers/storage/btrfs/quotas.py: run": "the top of a volume",
+    "drivers/storage/btrfs/streams.py: command.run": "the top of a subvolume, of which the kernel makes a stream",
+    "drivers/storage/btrfs/streams.py: command.running": "the same",
+    "drivers/storage/btrfs/subvolumes.py: os.open": "the top of a volume, and what holds volumes",
+    "drivers/storage/ceph/cli.py: run": "images of a Ceph cluster",
+    "drivers/storage/ceph/devices.py: (entry / name).read_text": "the kernel's list of devices",
+    "drivers/storage/ceph/devices.py: os.open": "a block device",
+    "drivers/storage/ceph/devices.py: run": "a block device",
+    "drivers/storage/ceph/driver.py: self._devices.open": "a block device",
+    "drivers/storage/dir/driver.py: run": "mount and umount of a pool",
+    "drivers/storage/backing_device.py: os.truncate": _OWN,
+    "drivers/storage/backing_device.py: run": "the loop device of a pool",
+    "drivers/storage/backing_device.py: trio.run_process": "a block device",
+    "drivers/storage/filesystems.py: os.open": "a block device",
+    "drivers/storage/filesystems.py: run": "a block device, and the top of a volume",
+    "drivers/storage/backing_device.py: device.open": "the size of a device that whoever makes the pool has named",
+    "drivers/storage/lvm/backing.py: run": "the loop device of a pool's own file",
+    "drivers/storage/base_mounted.py: run": "mount and umount of a pool, and the top of a volume",
+    "drivers/storage/fsutil.py: os.open": "a directory that goes, by one name below a descriptor, and never a link",
+    "drivers/storage/zfs/backups.py: command.run": "datasets, which the kernel reads",
+    "drivers/storage/zfs/backups.py: command.running": "a stream whose maker is trusted, which the kernel reads",
+    "drivers/storage/zfs/datasets.py: run": "datasets",
+    "drivers/storage/zfs/driver.py: _MODULE.read_text": "the version of the kernel's module",
+    "drivers/storage/zfs/driver.py: run": "the top of a volume",
+    "drivers/storage/zfs/zpool.py: run": "zpools",
+    "drivers/storage/zfs/streams.py: command.running": "datasets, which the kernel reads and writes",
+    "node/instances/snapshots/checkpoints.py: (logs / name).write_bytes": _OWN,
+    "node/instances/snapshots/checkpoints.py: open": "a descriptor of Root's",
+    "node/instances/sessions/execution.py: os.open": _OWN,
+    "node/instances/sessions/execution.py: trio.open_file": "a descriptor of the same",
+    "node/instances/running/handle.py: file.read_bytes": _OWN,
+    "node/instances/running/handle.py: open": _OWN,
+    "node/instances/running/handle.py: os.open": _OWN,
+    "node/instances/running/attached_devices.py: temporary.write_bytes": _OWN,
+    "node/instances/running/attached_devices.py: file.read_bytes": _OWN,
+    "node/instances/logs.py: os.truncate": _OWN,
+    "node/instances/logs.py: shutil.rmtree": _OWN,
+    "node/instances/instance_types.py: "
+    "(files('lxdnode.node.instances') / 'instance-types.yaml').read_text": "our own package",
+    "node/instances/running/lxc_config.py: file.write_text": _OWN,
+    "node/instances/running/handle.py: shutil.rmtree": _OWN,
+    "node/instances/backups/importer.py: trio.open_file": _TARBALL,
+    "node/storage/optimized_transfer.py: (path / _DESCRIPTION).write_bytes": "a new file, where nobody else writes",
+    "node/images/multipart.py: trio.open_file": _TARBALL,
+    "node/images/files.py: os.open": _TARBALL,
+    "node/images/files.py: shutil.disk_usage": "how much room there is",
+}
+"""The allowed unconfined calls: "module: call" -> what the call accesses."""
+
+
+def calls(module: Path) -> Iterator[str]:
+    """Yield a module's unconfined calls that open a path or run a program."""
+    for node in ast.walk(ast.parse(module.read_text())):
+        if isinstance(node, ast.Call):
+            called = ast.unparse(node.func)
+            if _BY_PATH.search(called) and not _CONFINED.match(called):
+                yield f"{module.relative_to(TOP)}: {called}"
+
+
+def test_unconfined_file_access_matches_allowlist() -> None:
+    modules = [module for package in PACKAGES for module in sorted((TOP / package).rglob("*.py"))]
+    found = {call for module in modules for call in calls(module)}
+    assert len(modules) > 100
+    assert sorted(found - ALLOWED_CALLS.keys()) == []
+    assert sorted(ALLOWED_CALLS.keys() - found) == []  # No stale entries.

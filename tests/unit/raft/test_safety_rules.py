@@ -1,0 +1,394 @@
+"""Raft safety rules, each with a schedule that passes with the rule enabled and fails without it.
+
+Many of the rules correct defects in pysyncobj.
+"""
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+import pytest
+
+from lxdnode.raft.consensus import membership
+from lxdnode.raft.consensus.proposals import Proposals, Unreachable
+from lxdnode.raft.consensus.pysyncobj_adapter import Consensus
+from lxdnode.raft.consensus.raw_node import RawNode
+from lxdnode.raft.consensus.reads import ReadBarriers
+from lxdnode.raft.fsm.state import State, apply
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, Members, pack
+from lxdnode.raft.storage.log import Diverged
+from tests.harness.raft.scripted_peers import ScriptedMember, entry
+from tests.harness.raft.transactions import member_put, transaction
+
+Schedule = Callable[[Collection[str]], None]
+SCHEDULES: list[tuple[str, Schedule]] = []
+
+
+def needs(rule: str) -> Callable[[Schedule], Schedule]:
+    def register(schedule: Schedule) -> Schedule:
+        SCHEDULES.append((rule, schedule))
+        return schedule
+
+    return register
+
+
+def _follow(lone: ScriptedMember, leader: int, term: int, last: int, commit: int = 0) -> None:
+    """Have `leader` fill the log up to index `last` with entries of `term`."""
+    start = lone.driver.journal.last
+    entries = [entry(index, term) for index in range(start + 1, last + 1)]
+    lone.append(leader, start, entries, term=term, commit_index=commit)
+    assert lone.driver.journal.last == last
+
+
+# Terms (Raft paper 5.1)
+
+
+@needs("old_terms_are_answered")
+def a_deposed_leader_is_told_of_the_newer_term(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 5, 4)
+    lone.append(3, 4, [entry(5, 3)], term=3)
+    assert lone.driver.journal.last == 4
+    assert lone.sent("stale", to=3) == [{"type": "stale", "term": 5}]
+
+
+@needs("old_terms_are_answered")
+def answers_to_an_older_leadership_count_for_nothing(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.elect()
+    lone.acknowledge(2, lone.driver.journal.last, term=lone.driver.core.term - 1)
+    assert not lone.driver.core.has_committed_in_term, "committed by an answer of an older term"
+
+
+@needs("newer_terms_are_adopted")
+def a_leader_steps_down_when_it_hears_of_a_newer_term(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.lead()
+    lone.receive(2, "stale", term=lone.driver.core.term + 3)
+    assert not lone.driver.core.is_leader
+
+
+# AppendEntries (Raft paper 5.3, 7)
+
+
+@needs("matching_entries_stay")
+def an_append_that_is_sent_again_cuts_nothing(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 3, 10)
+    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 11
+    lone.append(2, 2, [entry(index, 3) for index in range(3, 6)], term=3)
+    assert lone.driver.journal.last == 10, "entries were acknowledged and are gone"
+
+
+@needs("matching_entries_stay")
+def entries_that_contradict_the_leader_are_cut(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 3, 10, commit=5)
+    lone.append(3, 5, [entry(6, 3), entry(7, 3), entry(8, 4)], term=4)
+    assert [term for _, _, term in lone.driver.journal.entries(6, 20)] == [3, 3, 4]
+    lone.append(3, 5, [entry(6, 3), entry(7, 3)], term=4)
+    assert lone.driver.journal.last == 8
+
+
+@needs("answer_what_was_compared")
+def an_uncompared_tail_is_not_acknowledged(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 3, 10)
+    lone.append(3, 4, [], term=4, commit_index=10)
+    answer = lone.sent("next_node_idx", to=3)[-1]
+    assert (answer["next_node_idx"], lone.driver.core.commit) == (5, 4)
+
+
+@needs("commit_what_was_compared")
+def an_append_that_compares_nothing_commits_nothing(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 3, 10, commit=5)
+    lone.receive(3, "append_entries", term=4, commit_index=10)
+    assert lone.driver.core.commit == 5, "a deposed leader's tail was applied"
+
+
+@needs("acks_are_durable")
+def entries_are_acknowledged_when_they_are_durable(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 3, 4)
+    lone.worker.held = True
+    _follow(lone, 2, 3, 5)
+    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 5
+    lone.worker.held = False
+    lone.settle()
+    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 6
+
+
+# Votes (Raft paper 5.2, 5.4; dissertation 4.2.3, 9.6)
+
+
+def _ask_for_vote(lone: ScriptedMember, member: int, **fields: object) -> None:
+    wanted = {"term": lone.driver.core.term + 1, "last_log_index": 100, "last_log_term": 100, **fields}
+    lone.receive(member, "request_vote", **wanted)
+
+
+@needs("votes_are_durable")
+def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.worker.held = True
+    _ask_for_vote(lone, 2)
+    assert not lone.sent("response_vote")
+    lone.worker.held = False
+    lone.settle()
+    assert lone.sent("response_vote", to=2)
+
+
+@needs("strangers_must_be_ahead")
+def a_stranger_that_knows_no_more_gets_no_vote(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.driver.set_connected(9, up=True)
+    _ask_for_vote(lone, 9, last_log_index=lone.driver.journal.last, last_log_term=lone.driver.journal.last_term)
+    assert not lone.sent("response_vote")
+    assert lone.driver.core.term == 1
+
+
+@needs("who_forgot_elects_nobody")
+def an_empty_log_does_not_judge_who_is_new_enough(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off, lost_term=4, copy_until=50)
+    lone.append(2, 1, [(pack([], SCHEMA_VERSION, Members((2, 3, 4), (1,))), 2, 1)], term=4)
+    lone.wait(2)
+    lone.receive(3, "prevote", term=5, last_log_index=9, last_log_term=4)
+    _ask_for_vote(lone, 3, last_log_index=9, last_log_term=4)
+    assert not lone.sent("prevote_ok") + lone.sent("response_vote")
+
+
+@needs("live_leaders_are_kept")
+def a_follower_that_hears_its_leader_does_not_vote(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _follow(lone, 2, 3, 4)
+    _ask_for_vote(lone, 3)
+    assert lone.driver.core.term == 3
+
+
+@needs("lost_votes_are_repeated")
+def the_same_candidate_gets_its_vote_again(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _ask_for_vote(lone, 2, term=7)
+    _ask_for_vote(lone, 2, term=7)
+    _ask_for_vote(lone, 3, term=7)
+    assert len(lone.sent("response_vote", to=2)) == 2
+    assert not lone.sent("response_vote", to=3)
+
+
+def _stand(lone: ScriptedMember, *backers: int) -> None:
+    while not lone.sent("prevote"):
+        lone.step(0.05)
+    for member in backers:
+        lone.receive(member, "prevote_ok", asked=lone.driver.core.term)
+    assert lone.sent("request_vote")
+
+
+@needs("voters_elect")
+def the_vote_of_a_stranger_does_not_count(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    _stand(lone, 2)
+    lone.receive(9, "response_vote")
+    assert not lone.driver.core.is_leader
+
+
+@needs("voters_elect")
+def the_vote_of_a_learner_does_not_count(off: Collection[str]) -> None:
+    lone = ScriptedMember(voters=(1, 2, 3), learners=(4,), off=off)
+    _stand(lone, 2)
+    lone.receive(4, "response_vote")
+    assert not lone.driver.core.is_leader
+
+
+@needs("votes_count_once")
+def one_voter_counts_once(off: Collection[str]) -> None:
+    lone = ScriptedMember(voters=(1, 2, 3, 4, 5), off=off)
+    _stand(lone, 2, 3)
+    lone.receive(2, "response_vote")
+    lone.receive(2, "response_vote")
+    assert not lone.driver.core.is_leader
+
+
+@needs("pre_vote")
+def who_reaches_nobody_does_not_raise_the_term(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.wait(10)
+    assert lone.driver.core.term == 1
+
+
+# AppendEntries responses
+
+
+@needs("followers_are_members")
+def the_answer_of_a_removed_member_does_no_harm(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.lead()
+    lone.acknowledge(9, 3)
+
+
+@needs("answers_are_of_this_log")
+def nobody_acknowledges_what_the_leader_does_not_have(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.lead()
+    lone.acknowledge(2, 50)
+    lone.propose()
+    assert not lone.results, "committed by an answer that came before the entry"
+
+
+@needs("next_never_back_by_ack")
+def what_is_in_flight_is_not_sent_again(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.lead()
+    first = lone.driver.journal.last + 1
+    for _ in range(5):
+        lone.propose()
+    lone.acknowledge(2, first)
+    lone.wait(0.2)
+    sent = [index for message in lone.sent("append_entries", to=2) for _, index, _ in message["entries"]]
+    assert sorted(sent) == sorted(set(sent))
+
+
+@needs("next_never_up_by_reset")
+def of_two_refusals_the_lower_is_followed(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.elect()
+    core = lone.driver.core
+    core.connect(2, up=False)
+    for _ in range(6):
+        lone.propose()
+    lone.acknowledge(2, 3, success=False, reset=True)
+    lone.acknowledge(2, 6, success=False, reset=True, round=core.round)
+    assert core.next_index(2) == 4
+
+
+@needs("refusals_count_once")
+def entries_go_again_only_when_their_last_copy_is_refused(off: Collection[str]) -> None:
+    lone = ScriptedMember(off=off)
+    lone.elect()
+    for round_, copies in (0, 1), (0, 1), (1, 2):
+        lone.acknowledge(2, 1, success=False, reset=True, round=round_)
+        assert sum(bool(message["entries"]) for message in lone.sent("append_entries", to=2)) == copies
+
+
+@pytest.mark.parametrize(("rule", "schedule"), SCHEDULES, ids=lambda value: getattr(value, "__name__", value))
+def test_schedule_passes_with_rule_and_fails_without(rule: str, schedule: Schedule) -> None:
+    schedule(())
+    with pytest.raises((AssertionError, KeyError, Diverged)):
+        schedule((rule,))
+
+
+def test_barrier_request_is_dropped_when_link_breaks() -> None:
+    """A restarted member reuses its tokens, so the response to an old request could satisfy a new one
+    with stale data.
+    """
+    lone = ScriptedMember()
+    lone.lead()
+    lone.receive(2, "barrier", token=1)
+    lone.driver.set_connected(2, up=False)
+    lone.driver.set_connected(2, up=True)
+    lone.acknowledge(3, lone.driver.journal.last, round=lone.driver.core.round)
+    assert not lone.sent("barrier_ok")
+    lone.receive(2, "barrier", token=1)
+    lone.acknowledge(3, lone.driver.journal.last, round=lone.driver.core.round)
+    assert len(lone.sent("barrier_ok")) == 1
+
+
+def test_proposal_without_link_to_leader_is_not_proposed() -> None:
+    lone = ScriptedMember()
+    _follow(lone, 2, 3, 4)
+    lone.driver.set_connected(2, up=False)
+    waiter = lone.propose()
+    assert not waiter.proposed
+    lone.driver.set_connected(3, up=False)
+    lone.settle()
+    assert lone.results == [Unreachable((2, 3))]
+
+
+def test_learner_needs_only_leader_connection() -> None:
+    lone = ScriptedMember(voters=(2, 3, 4), learners=(1,))
+    for member in (3, 4):
+        lone.driver.set_connected(member, up=False)
+    assert lone.driver.unreachable_voters == (3, 4)
+    lone.append(2, 2, term=3)
+    assert lone.driver.unreachable_voters == ()
+    lone.driver.set_connected(2, up=False)
+    assert lone.driver.unreachable_voters == (2, 3, 4)
+
+
+# Rules that have no switch: the test patches out the code that implements them.
+
+BROKEN: list[tuple[type | object, str, object, Callable[[], None]]] = []
+
+
+def breaks_without(owner: type | object, name: str, replacement: object) -> Callable[[Callable[[], None]], None]:
+    def register(schedule: Callable[[], None]) -> None:
+        BROKEN.append((owner, name, replacement, schedule))
+
+    return register
+
+
+@breaks_without(RawNode, "_compensate_for_lag", lambda driver, now: None)
+def who_was_stopped_blames_nobody() -> None:
+    lone = ScriptedMember()
+    lone.lead()
+    lone.step(3.0)
+    assert lone.driver.core.is_leader, "the answers of the others lie unread in the sockets"
+
+
+@breaks_without(ReadBarriers, "_is_confirmed", lambda reads, round_: True)
+def a_leader_without_followers_answers_no_read() -> None:
+    lone = ScriptedMember()
+    lone.lead()
+    lone.driver.reads.begin(lambda: lone.results.append("read"))
+    lone.results = []
+    lone.wait(0.3)
+    assert not lone.results
+    lone.acknowledge(2, lone.driver.journal.last, round=lone.driver.core.round)
+    assert lone.results == ["read"]
+
+
+@breaks_without(Consensus, "established", property(lambda core: core.is_leader))
+def a_new_leader_knows_what_is_committed_only_after_an_entry_of_its_own() -> None:
+    lone = ScriptedMember()
+    lone.elect()
+    lone.results = []
+    lone.driver.reads.begin(lambda: lone.results.append("read"))
+    lone.settle()
+    lone.acknowledge(2, 2, round=lone.driver.core.round)
+    assert not lone.results
+
+
+@breaks_without(membership, "refusal", lambda old, new, leader: None)
+def majorities_overlap() -> None:
+    lone = ScriptedMember(voters=(1, 2, 3), learners=(4, 5))
+    lone.lead()
+    puts = (member_put(4, voter=True), member_put(5, voter=True))
+    lone.propose(change=transaction(lone.driver.state, 1, writes=puts))
+    assert lone.driver.journal.members.voters == (1, 2, 3)
+
+
+def _take_at_once(proposals: Proposals, queued: Any, state: State) -> bytes:
+    after = apply(state, proposals.journal.last + 1, [queued.transaction]).state
+    return proposals._take([queued], after.level, membership.configuration(after))
+
+
+@breaks_without(Proposals, "_take_alone", _take_at_once)
+def members_change_one_at_a_time() -> None:
+    lone = ScriptedMember(voters=(1, 2, 3), learners=(4, 5))
+    lone.lead()
+    for number in (4, 5):
+        lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(number, voter=True),)))
+    assert lone.driver.journal.members.voters == (1, 2, 3, 4), "the second waits for the first"
+    lone.acknowledge_all()
+    lone.acknowledge_all()
+    assert lone.driver.journal.members.voters == (1, 2, 3, 4, 5)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement", "schedule"), BROKEN, ids=lambda value: getattr(value, "__name__", "")
+)
+def test_schedule_fails_when_rule_is_patched_out(
+    owner: object, name: str, replacement: object, schedule: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schedule()
+    monkeypatch.setattr(owner, name, replacement)
+    with pytest.raises(AssertionError):
+        schedule()

@@ -1,0 +1,391 @@
+"""The write-ahead log: a torn last record is recovered, and corruption elsewhere stops the member."""
+
+import errno
+import random
+from pathlib import Path
+
+import pytest
+
+from lxdnode.raft.consensus.proposals import Full
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.fsm.transaction import Committed, Members, Put, encode
+from lxdnode.raft.storage import snapshot_file, wal
+from lxdnode.raft.storage.compaction import Limits
+from lxdnode.raft.storage.disk import Directory
+from lxdnode.raft.storage.framing import SECTOR, CorruptionError, frame, is_torn, payload_at
+from lxdnode.raft.storage.log import Identity, LogEntry, RaftLog, SegmentHeader
+from lxdnode.raft.storage.snapshot_file import SnapshotHeader
+from tests.harness.raft.fake_disk import MemoryDisk
+from tests.harness.raft.scripted_peers import ScriptedMember, entry
+from tests.harness.raft.transactions import transaction
+
+HEAD = SegmentHeader(Identity("c", 1, 1), 1, 0, Members((1, 2, 3)), 0, None)
+
+
+def _written(disk: MemoryDisk | Directory, entries: int = 5) -> tuple[RaftLog, wal.WriteAheadLog]:
+    files = wal.WriteAheadLog.create(disk, HEAD)
+    journal = RaftLog(HEAD)
+    journal.setCurrentTerm(3, 2)
+    for index in range(2, entries + 2):
+        journal.add(*entry(index, 3))
+        files.write(journal.take_batch())
+        journal.mark_durable()
+    return journal, files
+
+
+def test_log_round_trips_through_files(tmp_path: Path) -> None:
+    disk = Directory(tmp_path)
+    written, _ = _written(disk)
+    disk.close()
+    disk = Directory(tmp_path)
+    read, _ = wal.load(disk)
+    disk.close()
+    assert read[:] == written[:]
+    assert (read.term, read.vote, read.members) == (3, 2, Members((1, 2, 3)))
+
+
+def test_log_truncated_at_any_byte_of_last_record_opens() -> None:
+    disk = MemoryDisk(random.Random(1))
+    journal, files = _written(disk)
+    before = disk.size("journal-00000001")
+    journal.truncate_from(5)
+    journal.add(*entry(5, 4, transaction(State(), 1, writes=(Put("t", "", "n", b"value"),))))
+    journal.setCurrentTerm(4, None)
+    files.write(journal.take_batch())
+    whole = disk.read("journal-00000001")
+    for end in range(before, len(whole) + 1):
+        torn = MemoryDisk(random.Random(1))
+        torn.append("journal-00000001", whole[:end])
+        read, files = wal.load(torn)
+        if end == len(whole):
+            assert (read.last, read.last_term, read.term, read.vote) == (5, 4, 4, None)
+        else:
+            assert (read.last, read.last_term, read.term, read.vote) == (6, 3, 3, 2)
+        read.add(*entry(read.last + 1, 9))  # The log is still writable.
+        files.write(read.take_batch())
+        assert wal.load(torn)[0][:] == read[:]
+
+
+def test_corruption_before_last_record_is_detected() -> None:
+    disk = MemoryDisk(random.Random(1))
+    _written(disk)
+    whole = disk.read("journal-00000001")
+    last = whole.rindex(b"lxr1")
+    for position in range(0, last, 7):
+        flipped = bytearray(whole)
+        flipped[position] ^= 0x10
+        bad = MemoryDisk(random.Random(1))
+        bad.append("journal-00000001", bytes(flipped))
+        with pytest.raises(CorruptionError, match="join again"):
+            wal.load(bad)
+
+
+def test_segments_rotate_and_old_ones_are_dropped() -> None:
+    disk = MemoryDisk(random.Random(1))
+    files = wal.WriteAheadLog.create(disk, HEAD)
+    journal = RaftLog(HEAD, segment_limit=2000)
+    for index in range(2, 200):
+        journal.add(*entry(index, 1))
+        journal.commit = index - 3
+        if index % 20 == 0:  # A new leader overwrites uncommitted entries.
+            journal.truncate_from(index - 1)
+            journal.add(*entry(index - 1, 1))
+            journal.add(*entry(index, 1))
+        files.write(journal.take_batch())
+        journal.mark_durable()
+        if index % 50 == 0:
+            journal.compact(index - 10)
+            files.drop(index - 10)
+    assert len([name for name in disk.names() if name.startswith("journal-")]) > 2
+    read, _ = wal.load(disk, 2000)
+    assert read.base <= journal.base
+    assert read.entries(journal.base + 1, 400) == journal.entries(journal.base + 1, 400)
+
+
+def test_write_on_full_disk_is_retried_without_loss() -> None:
+    lone = ScriptedMember(voters=(1,))
+    append = lone.disk.append
+
+    def fail(name: str, data: bytes) -> None:
+        append(name, data[: len(data) // 2])
+        raise OSError(errno.ENOSPC, "no space left on device")
+
+    lone.disk.append = fail  # type: ignore[method-assign]
+    lone.propose()
+    assert lone.driver.disk_full
+    assert lone.results == [Full()], "it was proposed: its outcome is not known, and nobody waits for room"
+    lone.disk.append = append  # type: ignore[method-assign]
+    lone.wait(1.5)
+    assert lone.results
+    assert not lone.driver.disk_full
+    lone.lose_power()
+    lone.wait(0.1)
+    assert lone.driver.state.get("t", "", "n") is not None
+
+
+def test_forwarded_proposals_are_dropped_while_sole_voter_is_full() -> None:
+    lone = ScriptedMember(voters=(1,), learners=(2,))
+    lone.disk.full = True
+    lone.propose()
+    assert lone.driver.disk_full
+    forwarded = encode(transaction(lone.driver.state, 2, writes=(Put("t", "", "forwarded", b""),)))
+    lone.receive(2, "propose", transactions=[forwarded])
+    lone.disk.full = False
+    lone.wait(1.5)
+    assert not lone.driver.disk_full
+    assert lone.driver.state.get("t", "", "forwarded") is None, "who forwarded it may have given up long ago"
+    lone.receive(2, "propose", transactions=[forwarded])
+    lone.wait(0.1)
+    assert lone.driver.state.get("t", "", "forwarded") is not None
+
+
+def test_write_that_failed_with_enospc_is_not_acknowledged() -> None:
+    assert _loses_nothing_on_a_full_disk()
+    assert not _loses_nothing_on_a_full_disk(off=("full_disks_refuse",))
+
+
+def _loses_nothing_on_a_full_disk(off: tuple[str, ...] = ()) -> bool:
+    """Return whether a write acknowledged on a full disk, if any, survives a power loss."""
+    lone = ScriptedMember(voters=(1,), off=off)
+    lone.disk.full = True
+    lone.propose()
+    lone.disk.full = False
+    lone.lose_power()
+    lone.wait(0.1)
+    acknowledged = any(isinstance(result, Committed) for result in lone.results)
+    return not acknowledged or lone.driver.state.get("t", "", "n") is not None
+
+
+def test_sync_failure_stops_member() -> None:
+    lone = ScriptedMember(voters=(1,))
+
+    def fail(name: str) -> None:
+        raise OSError(errno.EIO, "input/output error")
+
+    lone.disk.sync = fail  # type: ignore[method-assign]
+    with pytest.raises(OSError, match="input/output"):
+        lone.propose()
+
+
+SNAPSHOTS = Limits(snapshot_entries=20, trail_entries=5)
+
+
+def _with_snapshot() -> ScriptedMember:
+    lone = ScriptedMember(voters=(1,), limits=SNAPSHOTS)
+    for _ in range(30):
+        lone.propose()
+    assert snapshot_file.newest(lone.disk) is not None
+    return lone
+
+
+def test_restart_after_snapshot_restores_state() -> None:
+    lone = _with_snapshot()
+    lone.propose(b"last")
+    tables, index = lone.driver.state.tables, lone.driver.state.index
+    lone.lose_power()
+    lone.wait(0.1)
+    assert lone.driver.state.tables == tables
+    assert lone.driver.state.index == index + 1  # The new leader's no-op entry.
+
+
+@pytest.mark.parametrize("off", [(), ("aligned",)])
+def test_crash_between_snapshot_and_log_reset_loses_nothing(off: tuple[str, ...]) -> None:
+    """A received snapshot is stored, but the log still ends before it."""
+    lone = ScriptedMember(off=off)
+    lone.append(2, 2, [entry(3, 3)], term=3, commit_index=3)
+    change = transaction(State(), 1, writes=(Put("t", "", "kept", b"acknowledged"),))
+    state = State(index=50).put(50, "t", "", "kept", change.writes[0].value)  # type: ignore[union-attr]
+    head = SnapshotHeader(Identity("lone", 1, 2), 50, 3, lone.members, 1)
+    for data in snapshot_file.encode(head, state):
+        lone.disk.append("snapshot.part", data)
+    lone.disk.publish("snapshot.part", snapshot_file.name_of(50))
+    lone.lose_power()
+    aligned = (lone.driver.journal.base, lone.driver.journal.last) == (50, 50)
+    assert aligned == (not off), "without alignment the log ends before the state"
+    if aligned:
+        lone.append(2, 50, [entry(51, 3)], term=3, commit_index=51)
+        lone.lose_power()
+        lone.append(2, 51, [], term=3, commit_index=51)
+        assert lone.driver.state.get("t", "", "kept") is not None
+        assert lone.driver.state.index == 51
+
+
+def test_log_without_its_snapshot_stops_member() -> None:
+    lone = _with_snapshot()
+    for _ in range(3000):
+        lone.driver.journal.segment_size = 1 << 30  # Force a segment rotation.
+        lone.propose()
+        if "journal-00000001" not in lone.disk.names():
+            break
+    for name in snapshot_file.names(lone.disk):
+        lone.disk.remove(name)
+    with pytest.raises(CorruptionError, match="no snapshot"):
+        lone.start()
+
+
+def test_corrupt_snapshot_stops_member() -> None:
+    lone = _with_snapshot()
+    name = snapshot_file.newest(lone.disk)
+    assert name is not None
+    data = bytearray(lone.disk.read(name))
+    data[40] ^= 1
+    lone.disk.set_content(name, bytes(data))
+    with pytest.raises(CorruptionError, match="join again"):
+        lone.start()
+
+
+def _writes_again_what_a_killed_process_wrote(off: tuple[str, ...] = ()) -> bool:
+    """Return whether an acknowledged entry survives a power loss if its writer was killed before syncing it."""
+    lone = ScriptedMember(off=off)
+    lone.append(2, 2, [entry(3, 3)], term=3)
+    lone.kill_during_write(lambda: lone.append(2, 3, [entry(4, 3)], term=3), operations=1)
+    assert lone.driver.journal.last == 4, "it was read from the page cache"
+    lone.append(2, 4, [], term=3)
+    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 5
+    lone.lose_power()
+    return lone.driver.journal.last == 4
+
+
+def test_log_read_at_startup_is_synced_before_acknowledging() -> None:
+    assert _writes_again_what_a_killed_process_wrote()
+    assert not _writes_again_what_a_killed_process_wrote(off=("starts_renew",))
+
+
+def test_no_ack_or_vote_is_sent_before_startup_sync() -> None:
+    """The previous vote or entries may exist only in the page cache."""
+    lone = ScriptedMember()
+    lone.receive(2, "request_vote", term=9, last_log_index=9, last_log_term=8)
+    lone.outbox.clear()
+    lone.start(held=True)
+    lone.append(2, 2, [], term=9)
+    lone.receive(3, "request_vote", term=10, last_log_index=9, last_log_term=8)
+    assert lone.outbox == [(member, lone.driver.removals.greeting) for member in (2, 3)]
+    lone.outbox.clear()
+    lone.worker.held = False
+    lone.settle()
+    assert lone.outbox
+
+
+def test_log_is_rewritten_after_failed_sync() -> None:
+    """The kernel has marked the pages clean, so another sync would not write them."""
+    lone = ScriptedMember()
+    lone.disk.failing = True
+    with pytest.raises(OSError, match="input/output"):
+        lone.append(2, 2, [entry(3, 3)], term=3)
+    lone.disk.failing = False
+    lone.start()
+    lone.append(2, 3, [], term=3)
+    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 4
+    lone.lose_power()
+    assert lone.driver.journal.last == 3
+
+
+def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
+    """Return whether the log opens after a partial write and its truncation both failed and space was freed."""
+    lone = ScriptedMember(voters=(1,), off=off)
+    append, truncate = lone.disk.append, lone.disk.truncate
+
+    def fail_half_way(name: str, data: bytes) -> None:
+        append(name, data[: len(data) // 2])
+        raise OSError(errno.ENOSPC, "no space left on device")
+
+    def fail(name: str, size: int) -> None:
+        raise OSError(errno.EDQUOT, "disk quota exceeded")
+
+    lone.disk.append, lone.disk.truncate = fail_half_way, fail  # type: ignore[method-assign]
+    lone.propose()
+    lone.disk.append = append  # type: ignore[method-assign]
+    lone.wait(1.5)
+    assert lone.driver.disk_full, "nothing may follow the torn end"
+    lone.start()  # Startup writes nothing that needs free space.
+    lone.disk.truncate = truncate  # type: ignore[method-assign]
+    lone.wait(1.5)
+    lone.propose()
+    assert not lone.driver.disk_full
+    try:
+        lone.start()
+    except CorruptionError:
+        return False
+    return lone.driver.state.get("t", "", "n") is not None
+
+
+def test_nothing_is_appended_after_torn_record() -> None:
+    assert _opens_after_a_write_behind_a_torn_end()
+    assert not _opens_after_a_write_behind_a_torn_end(off=("torn_ends_are_cut",))
+
+
+def test_failure_to_delete_old_files_does_not_block_writes() -> None:
+    lone = _with_snapshot()
+
+    def fail(name: str) -> None:
+        if name in lone.disk.names():
+            raise OSError(errno.ENOSPC, "no space left on device")
+
+    remove, lone.disk.remove = lone.disk.remove, fail  # type: ignore[method-assign]
+    for _ in range(3 * SNAPSHOTS.snapshot_entries):
+        lone.propose()
+    lone.disk.remove = remove  # type: ignore[method-assign]
+    for _ in range(2 * SNAPSHOTS.snapshot_entries):
+        lone.propose()
+    assert len(snapshot_file.names(lone.disk)) == 1
+
+
+def _large(lone: ScriptedMember, value: bytes) -> LogEntry:
+    puts = tuple(Put("t", "", f"{number}", value) for number in range(20))
+    return entry(lone.driver.journal.last + 1, 3, transaction(lone.driver.state, 1, writes=puts))
+
+
+@pytest.mark.parametrize("sector", range(8))
+def test_last_record_with_missing_sector_is_discarded(sector: int) -> None:
+    """Power failed during the sync: the record's end reached the disk, but an earlier sector did not."""
+    lone = ScriptedMember()
+    name, start = "journal-00000001", lone.disk.size("journal-00000001")
+    lone.append(2, 2, [_large(lone, b"value" * 40)], term=3)
+    data = bytearray(lone.disk.read(name))
+    hole = slice(max(start, (start // SECTOR + sector) * SECTOR), (start // SECTOR + sector + 1) * SECTOR)
+    assert hole.start < len(data) - SECTOR
+    data[hole] = bytes(len(data[hole]))
+    lone.disk.set_content(name, bytes(data))
+    lone.start()
+    assert lone.driver.journal.last == 2
+    lone.append(2, 2, [entry(3, 3)], term=3)
+    lone.lose_power()
+    assert lone.driver.journal.last == 3
+
+
+def test_member_started_on_full_disk_follows_leader() -> None:
+    lone = ScriptedMember()
+    lone.append(2, 2, [entry(3, 3)], term=3)
+    lone.disk.full = True
+    lone.start()
+    lone.outbox.clear()
+    lone.append(2, 3, [], term=3)
+    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 4
+
+
+def test_bit_flip_before_torn_record_is_corruption() -> None:
+    """The corrupt record was synced before the torn one was written."""
+    synced, torn = bytearray(frame(b"acknowledged" * 40)), frame(bytes(range(1, 256)) * 8)
+    torn = torn[:600] + bytes(1024) + torn[1624:]
+    assert is_torn(bytes(synced) + torn, len(synced))
+    synced[100] ^= 1
+    assert not is_torn(bytes(synced) + torn, 0)
+
+
+@pytest.mark.parametrize("bit", range(8 * 12))
+def test_header_bit_flip_before_torn_record_is_corruption(bit: int) -> None:
+    """A corrupt length can point past the end of the file, like that of a torn record."""
+    synced, torn = bytearray(frame(b"acknowledged" * 40)), frame(bytes(range(1, 256)) * 8)
+    synced[bit // 8] ^= 1 << bit % 8
+    for end in (torn[:22], torn[:600] + bytes(1024) + torn[1624:]):
+        assert not is_torn(bytes(synced) + end, 0)
+
+
+@pytest.mark.parametrize("start", range(SECTOR - 11, SECTOR))
+def test_record_with_partially_written_header_is_torn(start: int) -> None:
+    """Part of the length field may be in a sector that was never written."""
+    record = frame(bytes(range(1, 256)) * 8)
+    written = SECTOR - start
+    data = b"x" * start + record[:written] + bytes(SECTOR) + record[written + SECTOR :]
+    assert payload_at(data, start) is None
+    assert is_torn(data, start)
