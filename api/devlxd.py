@@ -22,10 +22,10 @@ from lxdnode.api.request import fields
 from lxdnode.api.server.listener import accept, unix_peer
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.idmap import to_host
+from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.linux.scm_rights import Stream
-from lxdnode.drivers.lxc.blocking_io import run_blocking
-from lxdnode.drivers.lxc.procfs import idmap_of
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http import h11_limits
 from lxdnode.node.images.images import Images

@@ -21,7 +21,7 @@ from typing import TypeVar
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.process import Process, pids, read_strings, start_time
+from lxdnode.drivers.linux.process import Process, pids, read_strings, start_time
 from lxdnode.drivers.stderr_capture import StderrCapture
 
 T = TypeVar("T")

@@ -19,8 +19,8 @@ from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import route
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.blocking_io import close, open_files, thread_limiter
-from lxdnode.drivers.lxc.files import Attributes, Root, Status
+from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
+from lxdnode.drivers.linux.files import Attributes, Root, Status
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances.files import check_write_persists, open_root
 from lxdnode.node.instances.records import Expanded

@@ -6,13 +6,13 @@ from functools import cached_property
 from pathlib import Path
 from urllib.parse import quote
 
+from lxdnode.drivers import device_parts
 from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.linux.idmap import IdMap
-from lxdnode.drivers.lxc import config_file
 
 Device = Mapping[str, str]
-Part = config_file.Part | Forward
+Part = device_parts.Part | Forward
 """One element that a device contributes to a container: an LXC configuration item or a proxy process."""
 
 

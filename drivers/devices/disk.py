@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false, is_true, parse_integer, parse_size, size
+from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.unix import cgroup_rules
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.lxc import mounts
-from lxdnode.drivers.lxc.config_file import Mount
 from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
 
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")

@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.config import Key
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.nic import hotplug, sriov
 from lxdnode.drivers.devices.unix import pass_host_device
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import netlink
-from lxdnode.drivers.lxc.config_file import Nic
+from lxdnode.drivers.linux import netlink
 
 _INTERFACES, _NODES = Path("/sys/class/net"), Path("/dev/infiniband")
 _ADDRESS = re.compile(r"([0-9a-fA-F]{2}:){7}([0-9a-fA-F]{2}|([0-9a-fA-F]{2}:){12}[0-9a-fA-F]{2})")

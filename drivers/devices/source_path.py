@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.linux.files import Root
 
 _MAX_COMPONENTS = 4096
 """Maximum path components to resolve, including those in symlinks, which may form a loop."""

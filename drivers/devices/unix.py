@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false
+from lxdnode.drivers.device_parts import Access, Mount
 from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import to_host
-from lxdnode.drivers.lxc.config_file import Access, Mount
 
 OWNER_KEYS = (Key("uid", default="0"), Key("gid", default="0"), Key("mode", default="0660"))
 _LARGEST_NUMBER = 2**31 - 1

@@ -24,7 +24,7 @@ from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError, check_time, to_bytes, to_string
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.drivers.linux import inode_flags
-from lxdnode.drivers.lxc.files import TEMP_NAME, Attributes, Root
+from lxdnode.drivers.linux.files import TEMP_NAME, Attributes, Root
 
 logger = structlog.get_logger(__name__)
 NAME, TEMPLATES = "metadata.yaml", "templates"

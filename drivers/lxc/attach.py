@@ -10,8 +10,8 @@ from typing import Self
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.cgroup import ContainerCgroups
+from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.lxc.forkserver.client import Channel, ForkServer
-from lxdnode.drivers.lxc.process import Process
 
 _LEAF = ".lxc"
 """The cgroup v2 leaf for attached commands. A cgroup that delegates controllers cannot contain processes."""

@@ -17,13 +17,13 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.cgroup import MOUNTS, Layout, freeze_setting
 from lxdnode.drivers.linux.idmap import IdMap, to_host
+from lxdnode.drivers.linux.process import Process, parent
+from lxdnode.drivers.linux.process import read_strings as arguments_of
 from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names, device_rules, has_device_rules
 from lxdnode.drivers.lxc.criu import external_mounts
 from lxdnode.drivers.lxc.criu import images as criu_images
 from lxdnode.drivers.lxc.criu.dump_args import PARENT_DIRECTORY, DumpTarget, dump_arguments
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
-from lxdnode.drivers.lxc.process import Process, parent
-from lxdnode.drivers.lxc.process import read_strings as arguments_of
 
 _MAX_ERROR_LINES = 20
 """Maximum log lines to include in an error message."""

@@ -9,10 +9,8 @@ import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
 
-import msgspec
-
+from lxdnode.drivers.device_parts import PHYSICAL_NIC_KIND, Access, Mount, Nic, Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.cgroup import Layout, Setting
 from lxdnode.drivers.linux.idmap import IdMap, of_process
@@ -52,8 +50,6 @@ and fails unless the other returns the name of the host end. Both are first open
 the daemon is gone. LXC prepends `exec` and appends arguments, so only one shell is needed.
 """
 
-PHYSICAL_NIC_KIND = "lent"
-"""File name prefix of the state files of physical NICs, which are stored next to `stopped`."""
 _RETURN_HOOK = (
     f'for note in "$0"/{PHYSICAL_NIC_KIND}.*; do test -e "$note" && '
     'exec env PYTHONPATH="$2" "$1" -P -m lxdnode.drivers.devices.nic.physical "$0" "$LXC_NET_NS"; done; true'
@@ -79,93 +75,6 @@ _MAX_CGROUPS = 4096
 """Maximum cgroups per container, out of the host's 65,535. cgroup v1 has no such setting."""
 PAYLOAD_PREFIX = "lxd-node.payload."
 """Name prefix of containers' cgroups."""
-
-
-class OriginalSettings(msgspec.Struct, frozen=True):
-    """Original settings of a physical NIC, saved before it is passed to a container."""
-
-    hwaddr: str
-    mtu: int
-    is_up: bool
-
-
-class Nic(msgspec.Struct, frozen=True, tag_field="part"):
-    """A network interface of a container.
-
-    Attributes:
-        name: Interface name in the container.
-        host_name: Name of the veth pair's host end.
-        link: For veth, the bridge to attach to, or "". For macvlan, the parent. For phys, the host interface itself.
-        identity: Fingerprint that identifies a physical NIC without a token.
-        before: Original settings of a physical NIC.
-        on_switch: Whether `link` is an Open vSwitch bridge, which LXC is not told about.
-        vlan: VLAN tag on the bridge, or 0.
-        filtered: Whether the NIC may only send from its own address.
-        names: Original alternative names of a physical NIC, or None if an earlier release did not record them.
-        number: Original interface index of a physical NIC, or 0.
-        token: Tamper-proof identifier of a physical NIC.
-        settings: Further original settings, as returned by `netlink.settings`.
-    """
-
-    name: str
-    host_name: str
-    link: str
-    hwaddr: str
-    mtu: str = ""
-    type: Literal["veth", "macvlan", "phys"] = "veth"
-    identity: str = ""
-    before: OriginalSettings | None = None
-    on_switch: bool = False
-    vlan: int = 0
-    filtered: bool = False
-    names: tuple[bytes, ...] | None = None
-    number: int = 0
-    token: str = ""
-    settings: bytes = b""
-
-    @property
-    def starts_as_pair(self) -> bool:
-        """Whether LXC creates a veth pair for this NIC.
-
-        A physical NIC also starts as a placeholder pair, which the daemon replaces. Otherwise LXC would move back
-        whichever interface has the NIC's index when the container stops.
-        """
-        return self.type == "veth" or bool(self.token)
-
-
-class Mount(msgspec.Struct, frozen=True, tag_field="part"):
-    """A mount of a host path into a container.
-
-    Attributes:
-        path: Mount point in the container.
-        options: Mount options such as `("bind", "ro")`. With `optional`, no mount point is created and failure is
-            ignored.
-        owns_target: Whether the mount point is deleted on unmount.
-        locked: Whether a start mounts it read-only in a way that container root cannot undo, like hotplugged mounts.
-    """
-
-    source: Path
-    path: str
-    options: tuple[str, ...] = ("bind",)
-    owns_target: bool = False
-    locked: bool = False
-
-
-class Access(msgspec.Struct, frozen=True, tag_field="part"):
-    """A device cgroup rule such as `c 1:5 rwm`.
-
-    Attributes:
-        source: The hotplugged host node that the rule is tied to, if any.
-        inode: Inode of that node, since another device may reuse its name and numbers.
-    """
-
-    rule: str
-    source: str = ""
-    inode: int = 0
-
-
-Part = Nic | Mount | Access
-"""One element that a device contributes to a container's LXC configuration."""
 
 
 def has_device_rules(layout: Layout) -> bool:

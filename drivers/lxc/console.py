@@ -11,11 +11,11 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import blocking_io, terminal
+from lxdnode.drivers.linux import blocking_io, terminal
+from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.linux.procfs import root_of
 from lxdnode.drivers.lxc.containers import RunningContainer
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
-from lxdnode.drivers.lxc.process import Process
-from lxdnode.drivers.lxc.procfs import root_of
 
 LOG_SIZE = 128 * 2**10
 """Bytes of console log to keep, the same as LXD's ring buffer."""

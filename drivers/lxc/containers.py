@@ -20,17 +20,11 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, remove
 from lxdnode.drivers.linux.load import scaled_timeout
-from lxdnode.drivers.lxc import checkpoint
-from lxdnode.drivers.lxc.blocking_io import run_blocking
-from lxdnode.drivers.lxc.config_file import PAYLOAD_PREFIX, Configuration, cgroup_names, render
-from lxdnode.drivers.lxc.criu import precopy
-from lxdnode.drivers.lxc.criu.dump_args import DumpTarget
-from lxdnode.drivers.lxc.criu.images import Pages
-from lxdnode.drivers.lxc.forkserver.client import ForkServer
-from lxdnode.drivers.lxc.netlink import network_namespace
-from lxdnode.drivers.lxc.process import (
+from lxdnode.drivers.linux.netlink import network_namespace
+from lxdnode.drivers.linux.process import (
     Process,
     children,
     parent,
@@ -40,7 +34,13 @@ from lxdnode.drivers.lxc.process import (
     start_time,
     waits_for_parent,
 )
-from lxdnode.drivers.lxc.procfs import namespace_of
+from lxdnode.drivers.linux.procfs import namespace_of
+from lxdnode.drivers.lxc import checkpoint
+from lxdnode.drivers.lxc.config_file import PAYLOAD_PREFIX, Configuration, cgroup_names, render
+from lxdnode.drivers.lxc.criu import precopy
+from lxdnode.drivers.lxc.criu.dump_args import DumpTarget
+from lxdnode.drivers.lxc.criu.images import Pages
+from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.staging_mount import staged
 from lxdnode.drivers.storage import fsutil
 

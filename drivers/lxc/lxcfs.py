@@ -5,7 +5,7 @@ The same files are mounted as by LXD and Debian's LXC hook. lxcfs is a shared ho
 
 from pathlib import Path
 
-from lxdnode.drivers.lxc.config_file import Mount
+from lxdnode.drivers.device_parts import Mount
 
 ROOT = Path("/var/lib/lxcfs")
 _SYS_CPU = "sys/devices/system/cpu"

@@ -17,15 +17,15 @@ from pathlib import Path, PurePosixPath
 
 import trio
 
+from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import mount_api
+from lxdnode.drivers.linux.blocking_io import run_blocking
+from lxdnode.drivers.linux.files import Attributes, Root
 from lxdnode.drivers.linux.idmap import to_host
-from lxdnode.drivers.lxc.blocking_io import run_blocking
-from lxdnode.drivers.lxc.config_file import Mount
-from lxdnode.drivers.lxc.files import Attributes, Root
+from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.linux.procfs import idmap_of, namespace_of, root_of
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
-from lxdnode.drivers.lxc.process import Process
-from lxdnode.drivers.lxc.procfs import idmap_of, namespace_of, root_of
 
 _CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
 _DETACH, _NO_FOLLOW = 2, 8

@@ -6,15 +6,7 @@ from functools import cache
 
 from lxdnode.drivers.config import InvalidKey, is_false, is_true
 from lxdnode.drivers.errors import DriverError
-
-_PREFIX = "security.syscalls."
-_ALIASES = {
-    "allow": "whitelist",
-    "deny": "blacklist",
-    "deny_compat": "blacklist_compat",
-    "deny_default": "blacklist_default",
-}
-"""Maps each key to its name before LXD 4.4."""
+from lxdnode.drivers.linux.seccomp_keys import key_in_use, key_value, validate
 
 _DEFAULT_POLICY = """\
 reject_force_umount
@@ -45,38 +37,6 @@ _COMPAT_ARCHITECTURES = ("x86_64", "aarch64")
 _UNKNOWN_CALL = -1
 
 
-def key_in_use(config: Mapping[str, str], name: str) -> str:
-    """Return the full key name for `allow`, `deny`, `deny_compat` or `deny_default`, or its legacy name
-    if that is set.
-    """
-    old = _PREFIX + _ALIASES[name]
-    return old if config.get(old) else _PREFIX + name
-
-
-def _value(config: Mapping[str, str], name: str) -> str:
-    return config.get(key_in_use(config, name), "")
-
-
-def validate(config: Mapping[str, str]) -> None:
-    """Check that a container's seccomp keys do not contradict each other.
-
-    Raises:
-        InvalidKey: Mutually exclusive keys are set.
-    """
-    for new, old in _ALIASES.items():
-        if config.get(_PREFIX + new) and config.get(_PREFIX + old):
-            raise InvalidKey(f"Mutually exclusive keys {_PREFIX}{new} and {_PREFIX}{old} are set")
-    allows = _value(config, "allow")
-    denies = _value(config, "deny") or any(is_true(_value(config, name)) for name in ("deny_default", "deny_compat"))
-    if config.get("raw.seccomp") and (allows or denies):
-        raise InvalidKey("raw.seccomp is mutually exclusive with security.syscalls*")
-    if allows and denies:
-        key = key_in_use(config, "allow")
-        raise InvalidKey(
-            f"{key} is mutually exclusive with {_PREFIX}{'deny' if key.endswith('allow') else 'blacklist'}*"
-        )
-
-
 def policy(config: Mapping[str, str], architecture: str) -> str:
     """Return the text of the policy file, or "" if the container has no filter.
 
@@ -93,12 +53,12 @@ def policy(config: Mapping[str, str], architecture: str) -> str:
         raise DriverError(f"Cannot build the seccomp policy: {error}") from None
     if config.get("raw.seccomp"):
         return config["raw.seccomp"]
-    if allowed := _value(config, "allow"):
+    if allowed := key_value(config, "allow"):
         return f"2\nwhitelist\n[all]\n{allowed}\n"
-    rules = "" if is_false(_value(config, "deny_default")) else _DEFAULT_POLICY
-    if is_true(_value(config, "deny_compat")):
+    rules = "" if is_false(key_value(config, "deny_default")) else _DEFAULT_POLICY
+    if is_true(key_value(config, "deny_compat")):
         rules += _compat_rules(key_in_use(config, "deny_compat"), architecture)
-    if denied := _value(config, "deny"):
+    if denied := key_value(config, "deny"):
         _check_names(key_in_use(config, "deny"), denied)
         rules += f"[all]\n{denied}\n"
     return f"2\nblacklist\n{rules}" if rules else ""

@@ -17,9 +17,10 @@ from pathlib import Path
 import msgspec
 import trio
 
+from lxdnode.drivers.device_parts import Mount, Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import idmap, mount_api
-from lxdnode.drivers.lxc.config_file import Configuration, Mount, Part
+from lxdnode.drivers.lxc.config_file import Configuration
 
 _MAPPED = "idmap=container"
 _ROOT = "rootfs"

@@ -15,7 +15,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 
 from lxdnode.drivers.config import is_false, parse_integer
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.netlink import Interface
+from lxdnode.drivers.linux.netlink import Interface
 from lxdnode.drivers.network import fan_bpf, openvswitch, ports
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK, is_set, tunnels

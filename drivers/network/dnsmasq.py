@@ -15,7 +15,7 @@ import trio
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import process
+from lxdnode.drivers.linux import process
 from lxdnode.drivers.network.addresses import ranges
 from lxdnode.drivers.network.keys import NETWORK, is_set
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.netlink import Interface
+from lxdnode.drivers.linux.netlink import Interface
 from lxdnode.drivers.network import bridge, dnsmasq, fan, firewall, firewall_compat, iptables_legacy, leases, underlay
 from lxdnode.drivers.network.allocation import DhcpServer
 from lxdnode.drivers.network.dnsmasq import StaticLease

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import netlink
+from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import openvswitch
 
 _RA_AND_REDIRECT_SYSCTLS = ("ipv6/conf/{}/accept_ra", "ipv4/conf/{}/accept_redirects", "ipv4/conf/all/accept_redirects")

@@ -3,9 +3,9 @@
 Path resolution inside that root is confined by the runtime driver.
 """
 
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import decode
-from lxdnode.drivers.lxc.files import Root
-from lxdnode.drivers.lxc.procfs import idmap_of, root_of
+from lxdnode.drivers.linux.procfs import idmap_of, root_of
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner

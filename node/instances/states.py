@@ -11,10 +11,10 @@ import trio
 
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import usage
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.load import scaled_timeout
-from lxdnode.drivers.lxc import usage
-from lxdnode.drivers.lxc.blocking_io import run_blocking
-from lxdnode.drivers.lxc.netlink import Interface, interface_names
+from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS, STATUS_CODES, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
@@ -47,7 +47,7 @@ async def read(runner: Runner, found: Expanded, host_interfaces: dict[int, str] 
     if live is None or status == STOPPED:
         empty = {"disk": None, "network": None, "memory": _NO_MEMORY, "pid": 0, "processes": 0, "cpu": {"usage": 0}}
         return shown | empty
-    used = await run_blocking(found.id, usage.read, live.running, runner.layout)
+    used = await run_blocking(found.id, usage.read, live.running.init, live.running.groups, runner.layout)
     if host_interfaces is None:
         host_interfaces = await trio.to_thread.run_sync(interface_names)
     return shown | {

@@ -11,11 +11,11 @@ from typing import Protocol
 import structlog
 import trio
 
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import nftables
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import netlink
-from lxdnode.drivers.lxc.config_file import Nic
+from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import firewall, netlink_monitor
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.networks import db

@@ -19,8 +19,8 @@ from lxdnode.drivers.config import (
     size,
     uint32,
 )
+from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
-from lxdnode.drivers.lxc import seccomp
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, check_pattern, check_schedule
 
@@ -183,7 +183,7 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
     CONTAINER_KEYS.validate(config)
     _check_allowance(config.get("limits.cpu.allowance", ""))
     _check_kernel_limits(config)
-    seccomp.validate(config)
+    seccomp_keys.validate(config)
     _check_raw_lxc(config.get("raw.lxc", ""))
     if os.environ.get(UNPRIVILEGED_ONLY) == "true":
         _check_unprivileged(config)

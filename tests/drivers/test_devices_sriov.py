@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
 from lxdnode.drivers.devices.device import DeviceContext
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.devices.nic.device import NIC
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.config_file import Nic
-from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.linux.process import Process
 
 CARDS = [path.parents[1] for path in Path("/sys/class/net").glob("*/device/sriov_totalvfs")]
 pytestmark = [

@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.metadata import Context, render_templates
-from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.linux.files import Root
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners are root's to set")
 CONTEXT = Context(

@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import usage as linux_usage
 from lxdnode.drivers.linux.idmap import host_range
-from lxdnode.drivers.lxc import usage as lxc_usage
+from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.linux.terminal import open_terminal, resize
 from lxdnode.drivers.lxc.attach import attach
 from lxdnode.drivers.lxc.forkserver import client as forkserver_client
-from lxdnode.drivers.lxc.process import Process
-from lxdnode.drivers.lxc.terminal import open_terminal, resize
 from lxdnode.node.instances.running.lxc_config import raise_file_limit
 
 from .conftest import RuntimeHost, within
@@ -148,7 +148,7 @@ async def test_command_gets_controlling_terminal(runtime: RuntimeHost) -> None:
 async def test_container_reports_resource_usage(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     await runtime.run("c1", "sh", "-c", "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done")
-    usage = await trio.to_thread.run_sync(lxc_usage.read, running, runtime.containers.layout)
+    usage = await trio.to_thread.run_sync(linux_usage.read, running.init, running.groups, runtime.containers.layout)
     assert usage.cpu > 1_000_000
     assert usage.memory > 0 and usage.memory_peak >= usage.memory
     assert 1 <= usage.processes < 10
@@ -158,6 +158,6 @@ async def test_container_reports_resource_usage(runtime: RuntimeHost) -> None:
 
 
 def _loopback_address(running, runtime) -> tuple[str, str, str, str] | None:  # type: ignore[no-untyped-def]
-    usage = lxc_usage.read(running, runtime.containers.layout)
+    usage = linux_usage.read(running.init, running.groups, runtime.containers.layout)
     addresses = [address for one in usage.interfaces for address in one.addresses if address.family == "inet"]
     return (addresses[0].family, addresses[0].address, addresses[0].netmask, addresses[0].scope) if addresses else None

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.linux.files import Attributes, Root, Status
 from lxdnode.drivers.linux.idmap import IdMap, host_range
-from lxdnode.drivers.lxc.files import Attributes, Root, Status
 from tests.harness.overlays import overlay
 
 from .conftest import RuntimeHost

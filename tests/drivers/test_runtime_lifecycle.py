@@ -15,9 +15,9 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import blocking_io
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting
-from lxdnode.drivers.lxc import blocking_io
-from lxdnode.drivers.lxc.process import Process, start_time
+from lxdnode.drivers.linux.process import Process, start_time
 
 from .conftest import RuntimeHost, remaining_cgroups, within
 

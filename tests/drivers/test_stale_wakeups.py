@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.linux.process import Process
 from tests.harness.epoll import stale_registrations
 
 

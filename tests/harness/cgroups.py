@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, detect
+from lxdnode.drivers.linux.process import parent
 from lxdnode.drivers.lxc.config_file import PAYLOAD_PREFIX
-from lxdnode.drivers.lxc.process import parent
 from tests.harness.daemons import Daemon, within
 
 _FILES = {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.lxc.process import parent
+from lxdnode.drivers.linux.process import parent
 from tests.harness.daemons import within
 from tests.integration.conftest import host_of
 from tests.integration.instances.test_console import Client

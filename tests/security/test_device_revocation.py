@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.lxc.mounts import _run_in_mount_namespace
-from lxdnode.drivers.lxc.process import Process
 from tests.harness.daemons import ApiError, within
 from tests.harness.namespaces import run
 from tests.security.conftest import Guest, Outside

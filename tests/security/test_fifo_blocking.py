@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.linux.cgroup import detect
+from lxdnode.drivers.linux.process import Process, parent
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
-from lxdnode.drivers.lxc.process import Process, parent
 from tests.harness.daemons import Daemon, within
 from tests.integration.conftest import host_of
 from tests.security.conftest import Guest, Outside

@@ -166,7 +166,7 @@ def test_push_closes_file_on_enospc(guest: Guest) -> None:
 
 _IMPATIENT = """\
 import runpy, sys
-from lxdnode.drivers.lxc import blocking_io
+from lxdnode.drivers.linux import blocking_io
 blocking_io._TIMEOUT = 1.0
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")

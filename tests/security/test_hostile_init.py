@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.lxc.process import Process, children, parent
+from lxdnode.drivers.linux.process import Process, children, parent
 from tests import harness
 from tests.harness.daemons import within
 from tests.integration.conftest import host_of

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.lxc.process import parent, read_strings
+from lxdnode.drivers.linux.process import parent, read_strings
 from lxdnode.node.daemon import _restrict_directories
 from lxdnode.node.instances.logs import check_dedicated_directory
 from tests.harness import devlxd_client as inside

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.lxc import procfs
-from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.linux import procfs
+from lxdnode.drivers.linux.process import Process
 from tests.harness.daemons import within
 from tests.security.conftest import Guest, Outside
 from tests.security.test_exec import assert_responsive, hung_fuse_mount, mount_namespace

@@ -15,7 +15,7 @@ from lxdnode.drivers.devices.proxy import supervisor
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.proxy.relay import Address
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.linux.process import Process
 from tests.harness.daemons import ApiError, within
 from tests.harness.echo import serve, talk
 from tests.integration.conftest import host_of

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from lxdnode.drivers.lxc.process import Process, parent
+from lxdnode.drivers.linux.process import Process, parent
 from tests.harness.daemons import Daemon, within
 from tests.security.conftest import Guest
 

@@ -14,7 +14,7 @@ from tests.security.conftest import Guest
 _NIC = {"type": "nic", "name": "eth1", "nictype": "bridged", "parent": "lxdbr0", "host_name": "vethkilled"}
 _PROGRAM = """\
 import os, runpy, socket
-from lxdnode.drivers.lxc import netlink
+from lxdnode.drivers.linux import netlink
 real = netlink.set_ingress_filter
 def faulty(index, steps):
     fault = os.environ["LXD_DIR"] + ".fault"

@@ -19,11 +19,11 @@ from lxdnode.drivers.config import (
     or_keywords,
     parse_bits,
 )
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.nic import hotplug, spoof_filter, sriov, vlans
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import netlink
-from lxdnode.drivers.lxc.config_file import Nic
+from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import openvswitch
 from lxdnode.drivers.network.allocation import NONE
 

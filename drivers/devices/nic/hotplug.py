@@ -17,14 +17,14 @@ import msgspec
 from pyroute2 import IPRoute, NetlinkError
 
 from lxdnode.drivers.command import run
+from lxdnode.drivers.device_parts import PHYSICAL_NIC_KIND, Nic, OriginalSettings
 from lxdnode.drivers.devices.device import DeviceContext
 from lxdnode.drivers.devices.nic import physical, physical_recovery
 from lxdnode.drivers.errors import DriverError, format_os_error
-from lxdnode.drivers.lxc import netlink
-from lxdnode.drivers.lxc.config_file import PHYSICAL_NIC_KIND, Nic, OriginalSettings
-from lxdnode.drivers.lxc.netlink import FULL_DUMP_MASK, Interface, KernelSocket, network_namespace
-from lxdnode.drivers.lxc.process import Process
-from lxdnode.drivers.lxc.procfs import namespace_of
+from lxdnode.drivers.linux import netlink
+from lxdnode.drivers.linux.netlink import FULL_DUMP_MASK, Interface, KernelSocket, network_namespace
+from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.linux.procfs import namespace_of
 from lxdnode.drivers.network import openvswitch, ports
 
 _POLICER_PRIORITY = "49152"

@@ -14,11 +14,10 @@ from pathlib import Path
 
 import msgspec
 
+from lxdnode.drivers.device_parts import PHYSICAL_NIC_KIND, Nic
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import mount_api
-from lxdnode.drivers.lxc import netlink
-from lxdnode.drivers.lxc.config_file import PHYSICAL_NIC_KIND, Nic
-from lxdnode.drivers.lxc.netlink import network_namespace
+from lxdnode.drivers.linux import mount_api, netlink
+from lxdnode.drivers.linux.netlink import network_namespace
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 

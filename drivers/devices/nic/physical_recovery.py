@@ -7,7 +7,7 @@ messages.
 import re
 from typing import Any
 
-from lxdnode.drivers.lxc.config_file import Nic
+from lxdnode.drivers.device_parts import Nic
 
 _TEMPORARY_NAME = re.compile(r"phys[0-9A-Za-z]{6}")
 """Temporary name that liblxc gives an interface while moving it. It remains if the original name is taken."""

@@ -18,7 +18,7 @@ import msgspec
 
 from lxdnode.drivers.devices.device import DeviceContext, escape_name
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import netlink
+from lxdnode.drivers.linux import netlink
 
 KIND = "card"
 """File name prefix of an allocated interface's state file."""

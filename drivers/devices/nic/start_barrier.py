@@ -12,9 +12,10 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.config_file import Configuration, Nic
+from lxdnode.drivers.lxc.config_file import Configuration
 from lxdnode.drivers.network import openvswitch
 
 _PID_BYTES = 32

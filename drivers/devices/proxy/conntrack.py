@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from lxdnode.drivers.lxc.netlink import attribute
+from lxdnode.drivers.linux.netlink import attribute
 
 logger = structlog.get_logger(__name__)
 KIND = "flows"

@@ -25,9 +25,9 @@ from lxdnode.drivers.devices.proxy.relay import Address, Relay
 from lxdnode.drivers.devices.source_path import HostRoot
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import capabilities
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import of_container
-from lxdnode.drivers.lxc.files import Root
-from lxdnode.drivers.lxc.process import start_time
+from lxdnode.drivers.linux.process import start_time
 
 _CLONE_NEWNET = 0x40000000
 _BACKLOG = 128

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import msgspec
 import trio
 
-from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.linux.files import Root
 
 _CHUNK, _DATAGRAM = 65536, 65535
 _UDP_IDLE = 30 * 60.0

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from lxdnode.drivers.linux.cgroup import ContainerCgroups
 from lxdnode.drivers.linux.mountinfo import mounts
+from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.lxc.criu import external_mounts
-from lxdnode.drivers.lxc.process import Process
 
 PARENT_DIRECTORY = "parent"
 """Subdirectory of a checkpoint with the previous pre-dump, from which CRIU takes unchanged pages."""

@@ -7,8 +7,9 @@ import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
+from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.config_file import HOST_MOUNTS, Configuration, Mount
+from lxdnode.drivers.lxc.config_file import HOST_MOUNTS, Configuration
 from lxdnode.drivers.lxc.criu.images import (
     DumpedMount,
     add_mount_flags,

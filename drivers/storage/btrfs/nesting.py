@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import inode_flags
-from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.btrfs.subvolumes import open_by_id, opened, wrap_errors
 

@@ -9,8 +9,8 @@ from functools import partial
 import msgspec
 import structlog
 
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.config_file import Nic
 from lxdnode.drivers.network import fan, keys
 from lxdnode.node.instances import allocations, validation
 from lxdnode.node.instances import db as instance_db

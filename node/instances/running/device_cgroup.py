@@ -10,10 +10,10 @@ from contextlib import contextmanager
 import structlog
 import trio
 
+from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.devices import unix
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.lxc import config_file
-from lxdnode.drivers.lxc.config_file import Access
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
 from lxdnode.node.instances.records import Devices
 from lxdnode.node.instances.running.attached_devices import AttachedDevice

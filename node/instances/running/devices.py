@@ -13,7 +13,9 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers import device_parts
 from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.device_parts import Mount, Nic
 from lxdnode.drivers.devices import cleanup
 from lxdnode.drivers.devices.device import Device, DeviceContext, Part
 from lxdnode.drivers.devices.disk import is_root
@@ -22,12 +24,11 @@ from lxdnode.drivers.devices.proxy import supervisor
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.idmap import IdMap, has_map, supports_idmapped_mount
-from lxdnode.drivers.lxc import checkpoint, config_file, mounts, staging_mount
-from lxdnode.drivers.lxc.blocking_io import run_blocking
-from lxdnode.drivers.lxc.config_file import Mount, Nic
+from lxdnode.drivers.linux.procfs import idmap_of
+from lxdnode.drivers.lxc import checkpoint, mounts, staging_mount
 from lxdnode.drivers.lxc.containers import Runtime
-from lxdnode.drivers.lxc.procfs import idmap_of
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import NotFound, error_message
 from lxdnode.node.instances.records import Expanded
@@ -245,7 +246,7 @@ class DeviceManager:
 
         A device without cgroup rules does not wait for liblxc, which other processes can block.
         """
-        has_rules = any(isinstance(part, config_file.Access) for part in live.attached_devices[name].parts)
+        has_rules = any(isinstance(part, device_parts.Access) for part in live.attached_devices[name].parts)
         if has_rules:
             await live.device_cgroup.sync(self._runtime)
         for part in reversed(live.attached_devices[name].parts):
@@ -435,7 +436,7 @@ def _start(plug: DeviceContext) -> list[Part]:
         return DEVICE_TYPES[plug.entry["type"]].start(plug)
 
 
-def lxc_parts(attached: Mapping[str, AttachedDevice]) -> list[config_file.Part]:
+def lxc_parts(attached: Mapping[str, AttachedDevice]) -> list[device_parts.Part]:
     """Return the device parts that LXC sets up at start. Proxies are started afterwards."""
     return [part for one in attached.values() for part in one.parts if not isinstance(part, Forward)]
 

@@ -18,15 +18,15 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import scm_rights
 from lxdnode.drivers.linux.apparmor import AppArmor
+from lxdnode.drivers.linux.blocking_io import open_files, run_blocking
 from lxdnode.drivers.linux.fsync import sync_directory
-from lxdnode.drivers.lxc.blocking_io import open_files, run_blocking
-from lxdnode.drivers.lxc.config_file import Nic
+from lxdnode.drivers.linux.procfs import open_namespace
 from lxdnode.drivers.lxc.containers import RunningContainer, StopReason
-from lxdnode.drivers.lxc.procfs import open_namespace
 from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Devices, Expanded
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup

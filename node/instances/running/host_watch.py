@@ -10,11 +10,11 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers.device_parts import Access, Mount
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, LXCFS
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.inotify import DirectoryWatch
 from lxdnode.drivers.lxc import lxcfs, mounts
-from lxdnode.drivers.lxc.config_file import Access, Mount
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.node.instances.running.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths

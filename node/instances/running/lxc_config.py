@@ -5,14 +5,15 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.device_parts import Part
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.linux import idmap, nvidia
 from lxdnode.drivers.linux.apparmor import AppArmor, Confinement
 from lxdnode.drivers.linux.cgroup import Setting
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.lxc import seccomp
-from lxdnode.drivers.lxc.config_file import Configuration, Part
-from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.lxc.config_file import Configuration
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.handle import ContainerPaths
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, SYSCTL

@@ -18,8 +18,8 @@ from lxdnode.drivers.devices.nic import start_barrier
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import idmap, kernel_modules, scm_rights
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.cgroup import detect
-from lxdnode.drivers.lxc.blocking_io import run_blocking
 from lxdnode.drivers.lxc.config_file import Configuration
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
 from lxdnode.drivers.lxc.forkserver.client import open_fork_server

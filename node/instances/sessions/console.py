@@ -6,8 +6,8 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.lxc import console
-from lxdnode.drivers.lxc.blocking_io import run_blocking
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,

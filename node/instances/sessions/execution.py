@@ -14,12 +14,12 @@ from typing import Any
 
 import trio
 
+from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
 from lxdnode.drivers.linux.idmap import to_host
+from lxdnode.drivers.linux.pipes import HostEnd
+from lxdnode.drivers.linux.procfs import idmap_of
+from lxdnode.drivers.linux.terminal import open_terminal, resize
 from lxdnode.drivers.lxc.attach import Command, attach
-from lxdnode.drivers.lxc.blocking_io import close, open_files, run_blocking
-from lxdnode.drivers.lxc.pipes import HostEnd
-from lxdnode.drivers.lxc.procfs import idmap_of
-from lxdnode.drivers.lxc.terminal import open_terminal, resize
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,

@@ -14,17 +14,17 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.device_parts import Mount, Nic, Part
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.lxc import checkpoint
-from lxdnode.drivers.lxc.config_file import Mount, Nic, Part
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.criu import images as criu_images
 from lxdnode.drivers.lxc.criu.dump_args import PARENT_DIRECTORY, DumpTarget
 from lxdnode.drivers.lxc.criu.images import Pages
 from lxdnode.drivers.lxc.criu.precopy import PrecopyLimits
-from lxdnode.drivers.lxc.files import Root
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE

@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from lxdnode.drivers.lxc.netlink import network_namespace
+from lxdnode.drivers.linux.netlink import network_namespace
 from tests.harness.daemons import Cluster, Daemon
 from tests.integration.auth.test_candid import candid
 

@@ -207,7 +207,7 @@ def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Pat
 
 _SLOW_GROUPS = """\
 import fcntl, sys
-from lxdnode.drivers.lxc import blocking_io
+from lxdnode.drivers.linux import blocking_io
 
 def wait(event, arguments):
     if event == "open" and "lxd-node.payload." in str(arguments[0]):

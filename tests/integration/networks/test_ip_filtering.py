@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from lxdnode.drivers.lxc.netlink import network_namespace
+from lxdnode.drivers.linux.netlink import network_namespace
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 from tests.integration.conftest import host_of

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.device_parts import Access, Mount, Nic
 from lxdnode.drivers.devices.device import DeviceContext, DeviceType
 from lxdnode.drivers.devices.infiniband import expand_hwaddr
 from lxdnode.drivers.devices.proxy import device as proxy_device
@@ -16,7 +17,6 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux import limits
 from lxdnode.drivers.linux.cgroup import Layout, Setting
 from lxdnode.drivers.linux.limits import Rates
-from lxdnode.drivers.lxc.config_file import Access, Mount, Nic
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
 
 V1 = Layout({"blkio": Path("/sys/fs/cgroup/blkio"), "net_prio": Path("/sys/fs/cgroup/net_prio")}, None, frozenset())

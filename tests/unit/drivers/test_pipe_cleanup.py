@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import blocking_io
-from lxdnode.drivers.lxc.pipes import HostEnd
+from lxdnode.drivers.linux import blocking_io
+from lxdnode.drivers.linux.pipes import HostEnd
 
 
 def is_open(descriptor: int) -> bool:

@@ -9,7 +9,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError
-from lxdnode.drivers.lxc.files import Root
+from lxdnode.drivers.linux.files import Root
 from tests.harness import templates
 
 VARIABLES = {

@@ -7,9 +7,9 @@ import pytest
 import trio
 import trio.testing
 
+from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.lxc import config_file
-from lxdnode.drivers.lxc.config_file import Access
 from lxdnode.node.instances.running.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
 

@@ -8,8 +8,8 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
+from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices.registry import LXCFS
-from lxdnode.drivers.lxc.config_file import Mount
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.running.host_watch import LxcfsWatcher
 

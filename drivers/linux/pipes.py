@@ -13,8 +13,8 @@ from typing import TypeVar
 
 import trio
 
-from lxdnode.drivers.lxc import terminal
-from lxdnode.drivers.lxc.blocking_io import run_blocking, run_cleanup
+from lxdnode.drivers.linux import terminal
+from lxdnode.drivers.linux.blocking_io import run_blocking, run_cleanup
 
 T = TypeVar("T")
 

@@ -6,10 +6,9 @@ Reading the files directly takes 0.1 ms, compared with 3 ms through liblxc.
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout
-from lxdnode.drivers.lxc.containers import RunningContainer
-from lxdnode.drivers.lxc.netlink import Interface, interfaces_of
-from lxdnode.drivers.lxc.process import Process
-from lxdnode.drivers.lxc.procfs import namespace_of
+from lxdnode.drivers.linux.netlink import Interface, interfaces_of
+from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.linux.procfs import namespace_of
 
 _MICROSECOND = 1000
 
@@ -30,9 +29,8 @@ class Usage:
     interfaces: list[Interface] = field(default_factory=list)
 
 
-def read(running: RunningContainer, layout: Layout) -> Usage:
+def read(init: Process, groups: ContainerCgroups, layout: Layout) -> Usage:
     """Return a container's current resource usage. Blocks briefly; call from a worker thread."""
-    groups = running.groups
     memory = _memory_v1(groups) if layout.version("memory") == 1 else _memory_v2(groups)
     return Usage(
         cpu=_cpu(groups, layout),
@@ -41,7 +39,7 @@ def read(running: RunningContainer, layout: Layout) -> Usage:
         swap=memory[2],
         swap_peak=memory[3],
         processes=_processes(groups, layout),
-        interfaces=_interfaces(running.init),
+        interfaces=_interfaces(init),
     )
 
 

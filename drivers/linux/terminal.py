@@ -8,9 +8,9 @@ import struct
 import termios
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.files import file_system_type
-from lxdnode.drivers.lxc.process import Process
-from lxdnode.drivers.lxc.procfs import root_of
+from lxdnode.drivers.linux.files import file_system_type
+from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.linux.procfs import root_of
 
 _TIOCSPTLCK = 0x40045431
 _UNLOCK = struct.pack("i", 0)

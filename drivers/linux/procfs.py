@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Literal
 
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import IdMap, of_container
-from lxdnode.drivers.lxc.files import Root
-from lxdnode.drivers.lxc.process import Process
+from lxdnode.drivers.linux.process import Process
 
 NamespaceKind = Literal["mnt", "net", "user"]
 
