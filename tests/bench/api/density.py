@@ -1,0 +1,109 @@
+"""Benchmark of one daemon with many running containers on a managed bridge."""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import time
+from pathlib import Path
+
+import psutil
+
+from scripts.busybox import assemble, find_busybox, unified
+from tests.bench.api.client import Client
+from tests.bench.api.measure import Results
+from tests.bench.api.server import (
+    ROOT_DISK,
+    STORAGE_PRESEED,
+    Server,
+    change_state,
+    create_container,
+    image_fingerprint,
+    import_image,
+    seconds_since,
+)
+
+_BRIDGE = {"name": "br0", "type": "bridge", "config": {"ipv4.address": "10.77.0.1/20", "ipv6.address": "none"}}
+_NIC = {"type": "nic", "nictype": "bridged", "parent": "br0", "name": "eth0"}
+
+
+def _host_usage() -> tuple[float, float]:
+    """Return the PSS in MiB and the CPU seconds of the daemon and its helpers, excluding container processes."""
+    namespace, pss, cpu = Path("/proc/self/ns/pid").readlink(), 0, 0.0
+    for process in psutil.process_iter():
+        with contextlib.suppress(OSError, psutil.Error):
+            if process.pid != os.getpid() and Path(f"/proc/{process.pid}/ns/pid").readlink() == namespace:
+                pss += process.memory_full_info().pss
+                cpu += sum(process.cpu_times()[:2])
+    return pss / 2**20, cpu
+
+
+async def run(options: argparse.Namespace) -> None:
+    """Fill the daemon, then measure its footprint, proxy devices, a restart and stopping all containers."""
+    server, count = Server(options.program, options.dir / "state"), options.containers
+    results, client = Results(server.cpu_seconds), Client(server.endpoint)
+    await server.start_and_wait()
+    profile = {"name": "default", "devices": {"root": ROOT_DISK, "eth0": _NIC}}
+    server.preseed({**STORAGE_PRESEED, "networks": [_BRIDGE], "profiles": [profile]})
+    image = unified(assemble(find_busybox()))
+    fingerprint = image_fingerprint(image)
+    await import_image(client, image)
+    empty, _ = _host_usage()
+
+    async def launch(number: int) -> None:
+        await create_container(client, f"c{number}", fingerprint)
+        await change_state(client, f"c{number}", "start")
+
+    def timed(name: str, command: str) -> None:
+        started = time.perf_counter()
+        server.run(*command.split())
+        results.add(name, seconds_since(started))
+
+    sample = min(20, count // 2)
+    await results.measure("launch_first", launch, sample, timeout=600)
+    for number in range(sample, count - sample):
+        await launch(number)
+    await results.measure("launch_last", lambda i: launch(count - sample + i), sample, timeout=600)
+    await asyncio.sleep(5)
+    full, cpu = _host_usage()
+    await asyncio.sleep(10)
+    results.add("idle_cpu_percent", round((_host_usage()[1] - cpu) * 10, 1))
+    results.add("empty_MiB", round(empty))
+    results.add("MiB_per_container", round((full - empty) / count, 2))
+    await results.measure("list_with_state", lambda _: client.call("GET", "/1.0/instances?recursion=2"), 3)
+    listed = await client.call("GET", "/1.0/instances?recursion=2")
+    results.add("listed_without_network", sum(not (row["state"] or {}).get("network") for row in listed))
+    timed("profile_change_s", "lxc profile set default limits.memory 200MB")
+
+    before, _ = _host_usage()
+    for number in range(sample):
+        addresses = f"listen=tcp:127.0.0.1:{7000 + number}", "connect=tcp:127.0.0.1:5201"
+        server.run("lxc", "config", "device", "add", f"c{number}", "iperf", "proxy", *addresses)
+    results.add("MiB_per_proxy", round((_host_usage()[0] - before) / sample, 1))
+    pid = (await client.call("GET", "/1.0/instances/c0/state"))["pid"]
+    server.run("nsenter", "-n", "-t", str(pid), "sh", "-c", "iperf3 -s -1 -D; sleep 1")
+    report = json.loads(server.run(*"iperf3 -c 127.0.0.1 -p 7000 -t 3 -J".split()))
+    results.add("proxy_Gbit_per_s", round(report["end"]["sum_received"]["bits_per_second"] / 1e9, 1))
+
+    server.stop(kill=True)
+    server.start()
+    timed("daemon_restart_s", f"{server.program} waitready --timeout 300")
+    results.add("running_after_restart", server.run("lxc", "list", "-cs", "-fcsv").count("RUNNING"))
+    timed("stop_all_s", "lxc stop --force --all")
+    results.add("running_after_stop_all", server.run("lxc", "list", "-cs", "-fcsv").count("RUNNING"))
+    server.stop()
+    results.save(options.out, options.dir)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", help='"lxd", or the path of an lxd-node executable')
+    parser.add_argument("dir", type=Path, help="empty working directory")
+    parser.add_argument("out", type=Path, help="JSON file for the results")
+    parser.add_argument("--containers", type=int, default=300, help="at least 2")
+    asyncio.run(run(parser.parse_args()))
+
+
+if __name__ == "__main__":
+    main()
