@@ -1,9 +1,9 @@
-"""Oracle cases for template rendering. See README.md in this directory."""
+"""Differential cases for template rendering."""
 
-from dtlib import case
+from tests.compat.oracle.session import Session, case
 
-C = "/1.0/containers"
-M = C + "/dt-1/metadata"
+CONTAINERS = "/1.0/containers"
+METADATA = CONTAINERS + "/dt-1/metadata"
 CONFIG = {
     "user.words": "<a & b>",
     "user.lines": "one\ntwo\n\n",
@@ -56,24 +56,27 @@ TEXTS = [
 
 
 @case("container_edit_metadata")
-def language(t):
+def language(t: Session) -> None:
     t.container("dt-1", config=CONFIG)
-    entries = {}
+    entries: dict[str, object] = {}
     for number, text in enumerate(TEXTS):
         name = f"t{number}.tpl"
         octets = {"Content-Type": "application/octet-stream"}
-        t.quiet("POST", f"{M}/templates?path={name}", raw=text.encode(), headers=octets)
+        t.quiet("POST", f"{METADATA}/templates?path={name}", raw=text.encode(), headers=octets)
         entry = {"when": ["start"], "template": name, "properties": PROPERTIES, "create_only": False}
         entries[f"/tmp/rendered{number}"] = entry
-    t.quiet("PUT", M, {"architecture": "x86_64", "creation_date": 1, "templates": entries})
-    t.PUT(C + "/dt-1/state", {"action": "start", "timeout": 30})
+    t.quiet("PUT", METADATA, {"architecture": "x86_64", "creation_date": 1, "templates": entries})
+    t.PUT(CONTAINERS + "/dt-1/state", {"action": "start", "timeout": 30})
     for number, text in enumerate(TEXTS):
-        t.record(repr(text)[:60], {"text": t.quiet("GET", f"{C}/dt-1/files?path=/tmp/rendered{number}").body.decode()})
+        t.record(
+            repr(text)[:60],
+            {"text": t.quiet("GET", f"{CONTAINERS}/dt-1/files?path=/tmp/rendered{number}").body.decode()},
+        )
 
 
 @case("container_edit_metadata")
-def triggers(t):
-    """Record which events render which templates, and what happens to existing files."""
+def triggers(t: Session) -> None:
+    """Check which events render which templates, and whether existing files are overwritten."""
     t.container("dt-1", config=CONFIG)
     whens = {
         "create": ["create"],
@@ -84,10 +87,13 @@ def triggers(t):
         "all": ["create", "copy", "start", "rename"],
         "none": [],
     }
-    entries = {}
+    entries: dict[str, object] = {}
     octets = {"Content-Type": "application/octet-stream"}
     t.quiet(
-        "POST", f"{M}/templates?path=which.tpl", raw=b"{{ trigger }} {{ path }} {{ container.name }}\n", headers=octets
+        "POST",
+        f"{METADATA}/templates?path=which.tpl",
+        raw=b"{{ trigger }} {{ path }} {{ container.name }}\n",
+        headers=octets,
     )
     for name, when in whens.items():
         for only in (False, True):
@@ -98,41 +104,46 @@ def triggers(t):
                 "create_only": only,
             }
     entries["/made/on/the/way"] = {"when": ["start"], "template": "which.tpl", "properties": {}, "create_only": False}
-    t.quiet("PUT", M, {"architecture": "x86_64", "creation_date": 1, "templates": entries})
+    t.quiet("PUT", METADATA, {"architecture": "x86_64", "creation_date": 1, "templates": entries})
 
-    def look(c, moment):
-        seen = {}
+    def record_files(c: str, moment: str) -> None:
+        seen: dict[str, object] = {}
         for name in whens:
             for only in (False, True):
-                r = t.quiet("GET", f"{C}/{c}/files?path=/tmp/{name}-{only}")
+                r = t.quiet("GET", f"{CONTAINERS}/{c}/files?path=/tmp/{name}-{only}")
                 seen[f"{name}-{only}"] = r.body.decode() if r.status == 200 else r.status
         for path in ("/made", "/made/on", "/made/on/the/way"):
-            r = t.quiet("GET", f"{C}/{c}/files?path={path}")
+            r = t.quiet("GET", f"{CONTAINERS}/{c}/files?path={path}")
             seen[path] = [r.status, r.headers.get("x-lxd-mode"), r.headers.get("x-lxd-uid"), r.headers.get("x-lxd-gid")]
-        seen["pending"] = (t.quiet("GET", f"{C}/{c}").meta or {}).get("config", {}).get("volatile.apply_template")
+        seen["pending"] = (
+            (t.quiet("GET", f"{CONTAINERS}/{c}").meta or {}).get("config", {}).get("volatile.apply_template")
+        )
         t.record(moment, seen)
 
-    def restart(c):
-        t.quiet("PUT", f"{C}/{c}/state", {"action": "start", "timeout": 30})
-        t.quiet("PUT", f"{C}/{c}/state", {"action": "stop", "force": True, "timeout": 0})
+    def restart(c: str) -> None:
+        t.quiet("PUT", f"{CONTAINERS}/{c}/state", {"action": "start", "timeout": 30})
+        t.quiet("PUT", f"{CONTAINERS}/{c}/state", {"action": "stop", "force": True, "timeout": 0})
 
-    look("dt-1", "before")
+    record_files("dt-1", "before")
     restart("dt-1")
-    look("dt-1", "after the first start")
+    record_files("dt-1", "after the first start")
     for name in ("start-True", "start-False", "create-False"):
         t.quiet(
-            "POST", f"{C}/dt-1/files?path=/tmp/{name}", raw=b"mine\n", headers={"X-LXD-mode": "0600", "X-LXD-uid": "5"}
+            "POST",
+            f"{CONTAINERS}/dt-1/files?path=/tmp/{name}",
+            raw=b"mine\n",
+            headers={"X-LXD-mode": "0600", "X-LXD-uid": "5"},
         )
     restart("dt-1")
-    look("dt-1", "after the second start")
-    t.quiet("POST", C + "/dt-1", {"name": "dt-2"})
+    record_files("dt-1", "after the second start")
+    t.quiet("POST", CONTAINERS + "/dt-1", {"name": "dt-2"})
     restart("dt-2")
-    look("dt-2", "after a rename")
-    t.quiet("POST", C, {"name": "dt-3", "profiles": ["default"], "source": {"type": "copy", "source": "dt-2"}})
-    look("dt-3", "after a copy")
+    record_files("dt-2", "after a rename")
+    t.quiet("POST", CONTAINERS, {"name": "dt-3", "profiles": ["default"], "source": {"type": "copy", "source": "dt-2"}})
+    record_files("dt-3", "after a copy")
     restart("dt-3")
-    look("dt-3", "after its first start")
-    t.quiet("POST", f"{C}/dt-2/snapshots", {"name": "s"})
-    t.quiet("PUT", f"{C}/dt-2", {"restore": "s"})
+    record_files("dt-3", "after its first start")
+    t.quiet("POST", f"{CONTAINERS}/dt-2/snapshots", {"name": "s"})
+    t.quiet("PUT", f"{CONTAINERS}/dt-2", {"restore": "s"})
     restart("dt-2")
-    look("dt-2", "after a restore")
+    record_files("dt-2", "after a restore")

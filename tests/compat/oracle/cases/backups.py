@@ -1,0 +1,53 @@
+"""Differential cases for container backups."""
+
+from tests.compat.oracle.session import Session, case
+
+CONTAINERS = "/1.0/containers"
+BACKUPS = CONTAINERS + "/dt-1/backups"
+MASK_TIMES = [("metadata/created_at", "type"), ("metadata/expires_at", "type")]
+
+
+@case("container_backup")
+def lifecycle(t: Session) -> None:
+    t.container("dt-1", config={"user.a": "1"})
+    t.GET(BACKUPS)
+    t.POST(BACKUPS, {"name": "b0", "container_only": False, "optimized_storage": False})
+    t.GET(BACKUPS)
+    t.GET(BACKUPS + "/b0", mask=MASK_TIMES)
+    t.POST(BACKUPS + "/b0", {"name": "b1"})
+    t.GET(BACKUPS + "/b0")
+    t.GET(BACKUPS + "/b1", mask=MASK_TIMES)
+    t.GET(BACKUPS + "/b1/export", as_="size")
+    t.DELETE(BACKUPS + "/b1")
+    t.GET(BACKUPS)
+    t.GET(BACKUPS + "/b1/export")
+
+
+@case("container_backup")
+def errors(t: Session) -> None:
+    t.container("dt-1")
+    t.POST(BACKUPS, {"name": "b0", "container_only": True})
+    t.POST(BACKUPS, {"name": "b0", "container_only": True})
+    t.POST(BACKUPS, {"name": "a/b"})
+    t.POST(BACKUPS, raw=b"{", headers={"Content-Type": "application/json"})
+    t.POST(CONTAINERS + "/nosuch/backups", {"name": "b"})
+    t.GET(CONTAINERS + "/nosuch/backups")
+    t.GET(BACKUPS + "/nosuch")
+    t.GET(BACKUPS + "/nosuch/export")
+    t.DELETE(BACKUPS + "/nosuch")
+    t.POST(BACKUPS + "/nosuch", {"name": "x"})
+    t.POST(BACKUPS + "/b0", {"name": "x/y"})
+
+
+@case("container_backup")
+def imported(t: Session) -> None:
+    t.container("dt-1", config={"user.a": "1"})
+    t.quiet("POST", CONTAINERS + "/dt-1/snapshots", {"name": "s0"})
+    t.quiet("POST", BACKUPS, {"name": "b0"})
+    data = t.send("GET", BACKUPS + "/b0/export").body
+    octets = {"Content-Type": "application/octet-stream"}
+    t.POST(CONTAINERS, raw=data, headers=octets)
+    t.quiet("DELETE", CONTAINERS + "/dt-1")
+    t.POST(CONTAINERS, raw=data, headers=octets)
+    t.GET(CONTAINERS + "/dt-1/snapshots")
+    t.POST(CONTAINERS, raw=b"no tarball", headers=octets)
