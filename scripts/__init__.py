@@ -1,1 +1,1 @@
-"""The verbs of the repository."""
+"""Python modules behind the scripts in this directory."""

@@ -1,7 +1,7 @@
-"""Builds the project's own image: a small system around one static busybox, for first steps, tests and benchmarks.
+"""Build a minimal container image from a static busybox, for the demo, tests and benchmarks.
 
-Owns what is in that image and that equal input gives equal bytes; refuses to need anything but busybox (and
-sqfstar for a squashfs root)."""
+The build is reproducible and needs only busybox, plus sqfstar for a squashfs root.
+"""
 
 import argparse
 import gzip
@@ -17,10 +17,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-EPOCH = 1_700_000_000  # the date of every file: a build date would give each build a fingerprint of its own
+EPOCH = 1_700_000_000  # Fixed modification time, so that every build has the same fingerprint.
 
-# PID 1. ash runs a trap between two commands or within `wait`, hence the sleep in the background; `wait` also
-# reaps the orphans that a container leaves to its init.
+# Process 1. ash runs traps only between commands or inside `wait`, so sleep runs in the background.
+# `wait` also reaps orphans.
 _INIT = """\
 #!/bin/sh
 trap 'exit 0' PWR TERM
@@ -39,7 +39,7 @@ while :; do
 done
 """
 
-# What udhcpc calls with each event: gives the interface its lease.
+# The udhcpc hook that applies a lease to the interface.
 _LEASE = """\
 #!/bin/sh
 case "$1" in
@@ -108,12 +108,12 @@ _TEMPLATES = {
 
 
 class NoBusybox(RuntimeError):
-    """There is no statically linked busybox to build from."""
+    """No statically linked busybox was found."""
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A member of the archive: a directory (`content` is None), a file (bytes), or a link to `target`."""
+    """An archive member: a symlink if `target` is set, a file if `content` is set, otherwise a directory."""
 
     path: str
     mode: int = 0o755
@@ -123,19 +123,22 @@ class Entry:
 
 @dataclass(frozen=True)
 class Parts:
-    """The two halves of an image: metadata with templates, and the root file system (paths without `rootfs/`)."""
+    """The contents of an image: metadata and templates, and the root file system without the `rootfs/` prefix."""
 
     metadata: tuple[Entry, ...]
     root: tuple[Entry, ...]
 
 
 def assemble(busybox: Path, *, epoch: int = EPOCH, padding: int = 0, seed: int = 1) -> Parts:
-    """The entries of an image around the given busybox.
+    """Return the contents of an image that uses the given busybox.
 
-    `padding`: MiB of bytes that do not compress, drawn from `seed`: another seed, another fingerprint."""
+    Args:
+        padding: MiB of incompressible data to add.
+        seed: Seed of the padding. Different seeds give different fingerprints.
+    """
     content = busybox.read_bytes()
     if content[:4] != b"\x7fELF" or b"/ld-linux" in content:
-        raise NoBusybox(f"{busybox} is not a static busybox: install busybox-static, or name another one")
+        raise NoBusybox(f"{busybox} is not a static busybox: install busybox-static, or set BUSYBOX to the path of one")
     metadata = _METADATA.format(architecture=os.uname().machine, epoch=epoch)
     return Parts(
         metadata=(
@@ -157,18 +160,18 @@ def _root(busybox: Path, content: bytes, padding: int, seed: int) -> Iterator[En
     yield Entry("usr/share/udhcpc/default.script", 0o755, _LEASE.encode())
     if padding:
         numbers = random.Random(seed)
-        # By the mebibyte: randbytes gives no more than 255 of them at once.
+        # randbytes cannot return 256 MiB or more in one call.
         yield Entry("var/padding", 0o644, b"".join(numbers.randbytes(1 << 20) for _ in range(padding)))
 
 
 def _applets(busybox: Path) -> list[str]:
-    """Paths of busybox's commands, without those that would stand in the way of ours."""
+    """Return the paths of busybox's applets, except those that the image provides itself."""
     listed = subprocess.run([busybox, "--list-full"], capture_output=True, text=True, check=True)
     return sorted(path for path in listed.stdout.split() if path not in ("sbin/init", "linuxrc", "bin/busybox"))
 
 
 def archive(entries: Iterable[Entry], *, prefix: str = "", epoch: int = EPOCH) -> bytes:
-    """A tar of the entries, owned by root, dated `epoch`, in the order of their paths."""
+    """Return a tarball of the entries, sorted by path, owned by root and dated `epoch`."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.GNU_FORMAT) as tar:
         for entry in sorted(entries, key=lambda entry: (entry.path != "metadata.yaml", entry.path)):
@@ -186,15 +189,15 @@ def archive(entries: Iterable[Entry], *, prefix: str = "", epoch: int = EPOCH) -
 
 
 def unified(parts: Parts, *, compress: bool = True) -> bytes:
-    """One tarball with `metadata.yaml`, `templates/` and `rootfs/`."""
+    """Return a unified image: one tarball with `metadata.yaml`, `templates/` and `rootfs/`."""
     root = (Entry(f"rootfs/{entry.path}", entry.mode, entry.content, entry.target) for entry in parts.root)
     content = archive((*parts.metadata, Entry("rootfs"), *root))
-    # The header's time is 0 and no name is in it, so that it depends on the content alone.
+    # mtime=0 keeps the gzip header reproducible.
     return gzip.compress(content, compresslevel=6, mtime=0) if compress else content
 
 
 def split(parts: Parts, *, squashfs: bool = False) -> tuple[bytes, bytes]:
-    """The metadata tarball and the root file system, as a tarball or a squashfs."""
+    """Return a split image: the metadata tarball, and the root file system as a tarball or squashfs."""
     root = archive(parts.root)
     metadata = gzip.compress(archive(parts.metadata), mtime=0)
     return metadata, _squash(root) if squashfs else gzip.compress(root, mtime=0)
@@ -210,30 +213,34 @@ def _squash(root: bytes) -> bytes:
 
 
 def find_busybox() -> Path:
-    """The host's busybox. NoBusybox when there is none."""
+    """Return the path in $BUSYBOX, or the busybox on PATH.
+
+    Raises:
+        NoBusybox: Neither exists.
+    """
     found = os.environ.get("BUSYBOX") or shutil.which("busybox")
     if found is None:
-        raise NoBusybox("no busybox on this host: install busybox-static")
+        raise NoBusybox("busybox was not found: install busybox-static")
     return Path(found)
 
 
 def main() -> None:
-    """`scripts/build-image`: writes the image and prints fingerprint and file names."""
+    """Write the image, and print its fingerprint and file names."""
     parser = argparse.ArgumentParser(prog="build-image", description="Build the busybox image.")
     parser.add_argument(
-        "out", type=Path, help="the image, or its metadata half; a name that ends in .tar is not compressed"
+        "out", type=Path, help="image file, or metadata file of a split image; a .tar file is not compressed"
     )
     parser.add_argument("--rootfs", type=Path, help="build a split image; .squashfs or .tar.gz")
     parser.add_argument("--busybox", type=Path, help="a static busybox (default: the one on PATH)")
-    parser.add_argument("--pad", type=int, default=0, metavar="MIB", help="add bytes that do not compress")
-    parser.add_argument("--seed", type=int, default=1, help="of the padding: another seed, another fingerprint")
+    parser.add_argument("--pad", type=int, default=0, metavar="MIB", help="add incompressible data")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the padding, which determines the fingerprint")
     options = parser.parse_args()
     parts = assemble(options.busybox or find_busybox(), padding=options.pad, seed=options.seed)
     if options.rootfs is None:
         files = {options.out: unified(parts, compress=options.out.suffix != ".tar")}
     else:
-        halves = split(parts, squashfs=options.rootfs.suffix == ".squashfs")
-        files = dict(zip((options.out, options.rootfs), halves, strict=True))
+        contents = split(parts, squashfs=options.rootfs.suffix == ".squashfs")
+        files = dict(zip((options.out, options.rootfs), contents, strict=True))
     for path, content in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)

@@ -1,6 +1,7 @@
-"""The demo behind scripts/run: daemons that stay, a pool, a bridge, an image built on the spot, and a container.
+"""The demo that scripts/run starts: daemons, a storage pool, a bridge, a locally built image and containers.
 
-It is the tests' harness kept alive: what a test starts and what a user sees first are started the same way."""
+The demo uses the test harness, so the tests cover the way it starts daemons.
+"""
 
 import argparse
 import hashlib
@@ -18,12 +19,12 @@ _ROOT = Path(__file__).parent.parent
 
 
 def main() -> None:
-    """Starts or stops the demo."""
+    """Start or stop the demo."""
     options = _parse()
     if options.stop:
         stop(options.dir)
         return
-    if not lxcfs.is_running():  # It is a service of the host; where no init system runs nobody has started it.
+    if not lxcfs.is_running():  # Normally the host's init system starts it.
         lxcfs.start(options.dir)
     members = _members(options.dir, options.members)
     fresh = not (options.dir / "m1" / "raft").exists()
@@ -31,17 +32,17 @@ def main() -> None:
     if fresh:
         _form(members)
     _launch(members)
-    _explain(members, options.dir)
+    _print_next_steps(members, options.dir)
 
 
 def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/run", description="Start lxd-node and launch a container.")
-    parser.add_argument("--members", type=int, default=1, help="1: on this host; more: a cluster in namespaces")
-    parser.add_argument("--dir", type=Path, default=DEFAULT, help=f"where the state is kept ({DEFAULT})")
-    parser.add_argument("--stop", action="store_true", help="end it; only the data directory stays")
+    parser.add_argument("--members", type=int, default=1, help="number of members; several run in network namespaces")
+    parser.add_argument("--dir", type=Path, default=DEFAULT, help=f"state directory (default: {DEFAULT})")
+    parser.add_argument("--stop", action="store_true", help="stop the demo and keep only its state directory")
     options = parser.parse_args()
     if not 1 <= options.members <= 20:
-        parser.error("--members takes 1 to 20")
+        parser.error("--members must be between 1 and 20")
     options.dir = options.dir.absolute()
     return options
 
@@ -54,10 +55,10 @@ def _cluster(directory: Path, count: int) -> Cluster:
 
 
 def _members(directory: Path, count: int) -> list[Daemon]:
-    """The members whose state is in `directory`; what was started before decides, not the option."""
+    """Return the demo's members. If `directory` already has some, `count` is ignored."""
     existing = len(list(directory.glob("m[0-9]*/raft")))
     if existing and existing != count:
-        print(f"{directory} holds {existing} member(s): going on with these", file=sys.stderr)
+        print(f"{directory} already has {existing} member(s); using these", file=sys.stderr)
         count = existing
     if count == 1:
         return [Daemon(directory / "m1")]
@@ -67,7 +68,7 @@ def _members(directory: Path, count: int) -> list[Daemon]:
 
 
 def _start(members: list[Daemon]) -> None:
-    """Starts those that do not run, all before any is waited for: a cluster is ready when a majority is there."""
+    """Start all stopped members before waiting for any, because a member is ready only with quorum."""
     for member in members:
         try:
             member.request("GET", "/1.0")
@@ -78,7 +79,7 @@ def _start(members: list[Daemon]) -> None:
 
 
 def _form(members: list[Daemon]) -> None:
-    """Gives the first member what `lxd-node init --auto` gives, and joins the others to it."""
+    """Initialize the first member with a pool and a bridge, and join the others to it."""
     first = members[0]
     if len(members) == 1:
         first.command("init", "--auto")
@@ -119,7 +120,7 @@ def _launch(members: list[Daemon]) -> None:
             first.lxc("launch", "busybox", name, *target)
 
 
-def _explain(members: list[Daemon], directory: Path) -> None:
+def _print_next_steps(members: list[Daemon], directory: Path) -> None:
     first = members[0]
     show = ["env", f"LXD_DIR={first.directory}"]
     subprocess.run([*show, "lxc", "list"], check=True)
@@ -127,7 +128,7 @@ def _explain(members: list[Daemon], directory: Path) -> None:
     option = f" --dir {directory}" if directory != DEFAULT else ""
     if LXD_NODE.with_name("lxc").exists():
         print(f'First:   export PATH="{LXD_NODE.parent}:$PATH"     for the lxc client')
-    print(f"Go on:   LXD_DIR={first.directory} lxc exec demo1 -- sh")
+    print(f"Next:    LXD_DIR={first.directory} lxc exec demo1 -- sh")
     if first.host is not None:
         print(f"         {' '.join(first.host.enter)} lxc remote add demo {first.address}   (password: {PASSWORD})")
         print(f"         LXD_DIR={members[1].directory} lxc list     the same through another member")
@@ -135,14 +136,14 @@ def _explain(members: list[Daemon], directory: Path) -> None:
 
 
 def stop(directory: Path) -> None:
-    """Ends daemons, containers, bridges and namespaces; keeps the data."""
+    """Stop the daemons and containers, and remove the bridges and namespaces. The data is kept."""
     members = sorted(path for path in directory.glob("m[0-9]*") if path.is_dir() and "." not in path.name)
     for path in members:
         member = Daemon(path)
         if member.socket.exists():
             done = subprocess.run([str(LXD_NODE), "shutdown", "--dir", str(path), "--timeout", "60"], check=False)
             if done.returncode:
-                print(f"{path.name} did not end by itself; ending what is left of it", file=sys.stderr)
+                print(f"{path.name} did not shut down cleanly; killing its remaining processes", file=sys.stderr)
         member.clean_up()
     _cluster(directory, 0).switch.down()
     lxcfs.stop(directory)

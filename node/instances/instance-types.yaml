@@ -1,5 +1,5 @@
-# Instance types of public clouds: a few of those that people name most (processors, memory in GB), as their vendors
-# list them. LXD fetches a long list from the internet each day; this server asks nobody.
+# The most common instance types of public clouds: CPUs and memory in GB, as listed by their vendors.
+# LXD downloads a longer list every day; lxd-node uses only this file.
 aws:
   t2.nano: {cpu: 1, mem: 0.5}
   t2.micro: {cpu: 1, mem: 1}

@@ -1,4 +1,4 @@
-# Makes a profile and a container; a second run (again=true) must change nothing.
+# Creates a profile and a container. A second run (again=true) must change nothing.
 - hosts: localhost
   connection: local
   gather_facts: false

@@ -1,8 +1,12 @@
-/* What root in a container can do with processes, and a shell cannot.
+/* Hostile process behaviour that container root can cause, but not from a shell.
  *
- * As init it ends at SIGUSR2. At SIGUSR1 its first thread ends, and another one goes on. At SIGHUP it gets a twin, and
- * at SIGALRM a thread that its parent traces. At SIGTERM it gets a child that holds up its end. Then it makes /done.
- * As a command it leaves a process whose parent is its own parent, or does what its argument says, see `command`. */
+ * As init, it creates /ready and waits for a signal:
+ *   SIGUSR1  the main thread exits, and another thread continues
+ *   SIGUSR2  the process exits
+ *   SIGHUP   it creates a sibling that is also an init, then /done
+ *   SIGALRM  it leaves a thread that its parent traces, then creates /done
+ *   SIGTERM  as for SIGALRM, and it forks a child that blocks its exit
+ * Otherwise it does what its argument selects (see `command`). By default it creates a sibling with CLONE_PARENT. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <linux/keyctl.h>
@@ -46,9 +50,9 @@ static void *handle_faults(void *nothing) {
         signal(SIGSEGV, end_thread);
 }
 
-/* A child of our parent that is the init of namespaces of its own. The kernel refuses that to an init, but forgets that
- * it is one at a fault whose signal is blocked. That ends us, unless another thread is quick to set a handler. */
-static void make_twin(void) {
+/* Create a sibling that is init of new namespaces. The kernel denies CLONE_PARENT to an init, but clears
+ * SIGNAL_UNKILLABLE on a fault whose signal is blocked. That fault is fatal unless another thread sets a handler first. */
+static void create_sibling_init(void) {
     pthread_t handling, faulting;
     pthread_create(&handling, NULL, handle_faults, NULL);
     sigset_t faults;
@@ -63,8 +67,8 @@ static void make_twin(void) {
     execl("/bin/sleep", "sleep", "1000", NULL);
 }
 
-/* Nobody can close a pipe while our child has it locked, who waits for room in a socket. */
-static int hold_up_end(void) {
+/* Closing a pipe blocks while a child holds its lock, here in a splice() to a full socket. */
+static int block_exit(void) {
     int ends[2], pair[2];
     if (pipe(ends) || socketpair(AF_UNIX, SOCK_STREAM, 0, pair) || write(ends[1], "x", 1) < 0)
         return 1;
@@ -75,7 +79,7 @@ static int hold_up_end(void) {
     return usleep(200000);
 }
 
-/* Writes the key "word" of its session, and leaves one of that name there. */
+/* Print the key "word" of the session keyring, and replace its value. */
 static int swap_key(void) {
     char text[64];
     long key = syscall(SYS_keyctl, KEYCTL_SEARCH, KEY_SPEC_SESSION_KEYRING, "user", "word", 0);
@@ -110,11 +114,11 @@ int main(int count, char **words) {
     if (number == SIGUSR2)
         return 0;
     if (number == SIGHUP)
-        make_twin();
+        create_sibling_init();
     if (number == SIGALRM)
         return leave_traced_thread() || mkdir("/done", 0755) || pause();
     if (number == SIGTERM)
-        return hold_up_end() || leave_traced_thread() || mkdir("/done", 0755) || pause();
+        return block_exit() || leave_traced_thread() || mkdir("/done", 0755) || pause();
     pthread_t other;
     pthread_create(&other, NULL, stay, NULL);
     pthread_exit(NULL);

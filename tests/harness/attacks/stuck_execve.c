@@ -1,7 +1,7 @@
-/* An init that stays in the middle of `execve` from SIGUSR1 on, until /enough is there, and a minute at most.
+/* An init that blocks inside execve() after SIGUSR1, until /enough exists or a minute has passed.
  *
- * Two children share its memory. One waits for a page of a file that a third one serves by the device /fuse. The other
- * maps that file, and waits for the first with the memory locked. So init cannot leave it. */
+ * Two children share init's address space. One faults on a page of a FUSE file whose server, a third child, does not
+ * reply. The other calls mmap() and waits for the first while holding the memory map lock, which execve() needs. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -15,24 +15,24 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-static void answer(int requests, struct fuse_in_header *asked, void *body, size_t size) {
-    struct fuse_out_header head = {sizeof head + size, body ? 0 : -ENOSYS, asked->unique};
+static void reply(int requests, struct fuse_in_header *request, void *body, size_t size) {
+    struct fuse_out_header head = {sizeof head + size, body ? 0 : -ENOSYS, request->unique};
     writev(requests, (struct iovec[]){{&head, sizeof head}, {body, size}}, 2);
 }
 
 static int serve(int requests) {
-    static struct fuse_in_header asked[4096];
+    static struct fuse_in_header request[4096];
     struct fuse_attr_out file = {.attr = {.ino = 1, .size = 4096, .mode = S_IFREG | 0644, .nlink = 1}};
     alarm(60);
-    while (read(requests, asked, sizeof asked) > 0 && asked->opcode != FUSE_READ)
-        if (asked->opcode == FUSE_INIT)
-            answer(requests, asked, &(struct fuse_init_out){7, 31}, sizeof(struct fuse_init_out));
-        else if (asked->opcode == FUSE_GETATTR)
-            answer(requests, asked, &file, sizeof file);
-        else if (asked->opcode == FUSE_OPEN)
-            answer(requests, asked, &(struct fuse_open_out){0, FOPEN_DIRECT_IO}, sizeof(struct fuse_open_out));
+    while (read(requests, request, sizeof request) > 0 && request->opcode != FUSE_READ)
+        if (request->opcode == FUSE_INIT)
+            reply(requests, request, &(struct fuse_init_out){7, 31}, sizeof(struct fuse_init_out));
+        else if (request->opcode == FUSE_GETATTR)
+            reply(requests, request, &file, sizeof file);
+        else if (request->opcode == FUSE_OPEN)
+            reply(requests, request, &(struct fuse_open_out){0, FOPEN_DIRECT_IO}, sizeof(struct fuse_open_out));
         else
-            answer(requests, asked, NULL, 0);
+            reply(requests, request, NULL, 0);
     while (access("/enough", F_OK))
         usleep(10000);
     return 0;
@@ -57,7 +57,7 @@ int main(void) {
     if (fork() == 0)
         return serve(requests);
     close(requests);
-    mlockall(MCL_CURRENT); /* A fault of our own would wait too early. */
+    mlockall(MCL_CURRENT); /* A page fault of our own would block before execve(). */
     struct stat sized;
     stat("/served", &sized);
     int file = open("/served", O_RDONLY);

@@ -1,6 +1,6 @@
-/* What no tool here can do to a running daemon: put its wall clock wrong, and let its syncs fail.
-   Loaded before libc by interposed.py; $LXD_NODE_TEST_FAULTS is a directory with, at times, the files
-   `clock` (seconds to add) and `syncs` (fsync and fdatasync give EIO). Monotonic clocks are left alone. */
+/* LD_PRELOAD library that skews the wall clock of a running daemon and makes its fsync calls fail.
+   $LXD_NODE_TEST_FAULTS names a directory. A file `clock` in it holds the seconds to add; while a file `syncs` exists,
+   fsync and fdatasync fail with EIO. Monotonic clocks are not affected. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -24,13 +24,13 @@ static int open_fault(const char *name)
 static long clock_offset(void)
 {
     char text[32] = "";
-    int kept = errno, file = open_fault("clock");
+    int saved_errno = errno, file = open_fault("clock");
     if (file >= 0) {
         if (read(file, text, sizeof text - 1) < 0)
             text[0] = 0;
         close(file);
     }
-    errno = kept;
+    errno = saved_errno;
     return atol(text);
 }
 
