@@ -6,11 +6,14 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from lxdnode.drivers.linux import cgroup
+from tests.harness.daemons import Daemon
+from tests.harness.fork_server import ForkServers
 from tests.harness.namespaces import run
 
 IDS = "root:100000:1000000000\n"
@@ -52,6 +55,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         for controller in marker.args:
             if not layout.version(controller) and not (controller == "io" and layout.version("blkio")):
                 pytest.skip(f"this host has no {controller} cgroup controller")
+
+
+@pytest.fixture(scope="session")
+def fork_servers() -> Iterator[ForkServers | None]:
+    """The fork servers of this pytest process, unless TEST_EXEC=1 asks to execute every daemon and command."""
+    with closing(ForkServers()) as servers:
+        yield servers if os.geteuid() == 0 and not os.environ.get("TEST_EXEC") else None
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork_daemons(request: pytest.FixtureRequest, fork_servers: ForkServers | None) -> None:
+    """Fork the daemons and admin commands of every module that is not marked `real_exec`."""
+    Daemon.fork_servers = None if request.node.get_closest_marker("real_exec") else fork_servers
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,9 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
+from tests.harness.fork_server import ForkedProcess, ForkServers
 from tests.harness.namespaces import Host, Switch, run
 
 PASSWORD = "lxd-node demo"
@@ -82,13 +83,16 @@ _MARK = "LXD_NODE_STARTED_IN"
 class Daemon:
     """A daemon with its state in `directory`, in the network namespace of `host` or else of the tests."""
 
+    fork_servers: ClassVar[ForkServers | None] = None
+    """If set, daemons and admin commands are forked where possible, which is much faster than executing them."""
+
     def __init__(self, directory: Path, host: Host | None = None, name: str = "m1") -> None:
         self.directory = directory
         self.host = host
         self.name = name
         self.extra: dict[str, str] = {}
         self.program = [str(LXD_NODE)]
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | ForkedProcess | None = None
 
     @property
     def socket(self) -> Path:
@@ -126,15 +130,19 @@ class Daemon:
     def start(self, *options: str) -> "Daemon":
         """Start the process without waiting for it (see `wait_ready`). Output goes to DIRECTORY.log."""
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-        with open(f"{self.directory}.log", "ab") as output, self._namespace_prefix() as inhabit:
-            self.process = subprocess.Popen(
-                [*inhabit, *self.program, "daemon", "--verbose", *options],
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
+        argv, environment = [*self.program, "daemon", "--verbose", *options], self.environment
+        with (
+            open(os.devnull, "rb") as null,
+            open(f"{self.directory}.log", "ab") as output,
+            self._namespace_prefix() as prefix,
+        ):
+            if self.fork_servers and self.fork_servers.can_run(self.program, environment):
+                streams = [null.fileno(), output.fileno(), output.fileno()]
+                self.process = self.fork_servers.start(self.name, prefix, argv, environment, streams)
+            else:
+                self.process = subprocess.Popen(
+                    [*prefix, *argv], env=environment, stdin=null, stdout=output, stderr=output, start_new_session=True
+                )
         return self
 
     @contextmanager
@@ -263,13 +271,13 @@ class Daemon:
     def command(self, *argv: str, stdin: bytes = b"", check: bool = True) -> subprocess.CompletedProcess[bytes]:
         """Run the `lxd-node` command on this state directory."""
         enter = self.host.enter if self.host else []
-        done = subprocess.run(
-            [*enter, str(LXD_NODE), *argv],
-            env=self.environment,
-            input=stdin,
-            capture_output=True,
-            timeout=90 * TIMEOUT_FACTOR,
-        )
+        command, environment, timeout = [str(LXD_NODE), *argv], self.environment, 90 * TIMEOUT_FACTOR
+        if self.fork_servers and self.fork_servers.can_run(command[:1], environment):
+            done = self.fork_servers.run(self.name, enter, command, environment, stdin, timeout)
+        else:
+            done = subprocess.run(
+                [*enter, *command], env=environment, input=stdin, capture_output=True, timeout=timeout
+            )
         if check and done.returncode:
             raise AssertionError(f"lxd-node {' '.join(argv)}: {done.stderr.decode()} {done.stdout.decode()}")
         return done

@@ -10,6 +10,8 @@ import pytest
 
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 
+pytestmark = pytest.mark.real_exec
+
 
 @pytest.fixture
 def servers(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
