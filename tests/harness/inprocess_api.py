@@ -244,7 +244,7 @@ async def _start(
         history=History(store, node.peers),
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
-        storage=cast(Any, SimpleNamespace(in_use=list)),
+        storage=cast(Any, SimpleNamespace(driver_versions=list)),
         containers=cast(Any, SimpleNamespace(runner=SimpleNamespace(version="5.0.2"))),
         **dict.fromkeys(
             ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "unknown"),

@@ -30,7 +30,7 @@ async def devlxd_connection(
     directory = site.node.directory / "devlxd"
     running = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))
     with listen(directory) as listening:
-        live: Any = SimpleNamespace(listening=listening, running=running, guest=listeners or DevlxdEvents())
+        live: Any = SimpleNamespace(devlxd_socket=listening, running=running, devlxd_events=listeners or DevlxdEvents())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(devlxd.serve, site.node, site.parts.images, "id", live)
             async with await trio.open_unix_socket(str(directory / "sock")) as stream:

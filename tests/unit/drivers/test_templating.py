@@ -200,7 +200,7 @@ def test_output_matches_recorded_lxd_output(tmp_path: Path, text: str, expected:
 def test_error_names_template_and_line(tmp_path: Path, text: str, line: int) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
     metadata.write_template(tmp_path, "0.tpl", text.encode())
-    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match=rf"Template 0\.tpl .*: line {line}: "):
+    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match=rf"template 0\.tpl .*: line {line}: "):
         metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
 
 

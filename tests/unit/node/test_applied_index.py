@@ -29,7 +29,7 @@ def journal(*voters: int) -> RaftLog:
 
 def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> WatermarkWriter:
     state, bookmark = SimpleNamespace(index=applied), AppliedWatermark(identity, applied, 3)
-    store: Any = SimpleNamespace(log=SimpleNamespace(identity=identity, state=state, bookmark=lambda: bookmark))
+    store: Any = SimpleNamespace(log=SimpleNamespace(identity=identity, state=state, watermark=lambda: bookmark))
     return WatermarkWriter(directory, store)
 
 
@@ -86,7 +86,7 @@ async def test_concurrent_updates_share_one_sync(tmp_path: Path, monkeypatch: py
         time.sleep(0.3)
 
     monkeypatch.setattr(os, "fdatasync", sync)
-    store: Any = SimpleNamespace(log=SimpleNamespace(bookmark=lambda: AppliedWatermark(OWN, state.index, 3)))
+    store: Any = SimpleNamespace(log=SimpleNamespace(watermark=lambda: AppliedWatermark(OWN, state.index, 3)))
     moved = WatermarkWriter(tmp_path, store)
     async with trio.open_nursery() as nursery:
         for index in range(1, 11):

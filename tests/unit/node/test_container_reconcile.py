@@ -22,13 +22,15 @@ class Host:
     def __init__(self, directory: Path) -> None:
         self.documents, self.notes, self.done = FakeDatabase(), LocalState(directory), list[tuple[str, str]]()
         store = SimpleNamespace(view=lambda: self.documents.view)
-        node = SimpleNamespace(member=1, store=store, notes=self.notes, locks=Locks())
+        node = SimpleNamespace(member=1, store=store, local_state=self.notes, locks=Locks())
         found = trio.Event()
         found.set()
-        runner = SimpleNamespace(found=found, apply=self._note("apply"), end=self._note("end"))
-        data = SimpleNamespace(leave=self._note("leave"))
-        shared = SimpleNamespace(containers=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], has_lost=_no)
-        storage, containers = SimpleNamespace(shared=shared), SimpleNamespace(runner=runner, data=data)
+        runner = SimpleNamespace(discovered=found, apply=self._note("apply"), kill_by_name=self._note("end"))
+        data = SimpleNamespace(release=self._note("leave"))
+        shared = SimpleNamespace(
+            active_containers=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], is_taken_over=_no
+        )
+        storage, containers = SimpleNamespace(shared=shared), SimpleNamespace(runner=runner, root_volumes=data)
         self.changes = ContainerReconciler(cast(Any, node), cast(Any, storage), cast(Any, containers))
 
     def _note(self, what: str) -> Any:

@@ -43,7 +43,7 @@ async def _node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     assert cluster.leader is not None
     store, notes = Store(cluster.leader, 1), LocalState(tmp_path / "notes")
     await store.transact(_make, requestor="test", request="create")
-    parts = {"store": store, "log": store.log, "notes": notes, "bookmark": WatermarkWriter(tmp_path, store)}
+    parts = {"store": store, "log": store.log, "local_state": notes, "watermark": WatermarkWriter(tmp_path, store)}
     return SimpleNamespace(**parts, locks=Locks(), member=1, directory=tmp_path)
 
 

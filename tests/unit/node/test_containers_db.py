@@ -97,7 +97,7 @@ def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: Contai
     plugged = {"root": ROOT["root"] | {"io.future": "nvme"}}
     with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
         world.create("asked", config=newer)
-    world.create("c1", config=newer, devices=plugged, was=(newer, plugged))
+    world.create("c1", config=newer, devices=plugged, source_config=(newer, plugged))
     world.update("c1", config=newer | {"user.x": "1"})
     assert expand(world.view, "c1").container.devices == plugged
     with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):

@@ -25,7 +25,7 @@ class Liblxc:
         self.rules = rules
         self._is_late = True
 
-    async def set_group(self, name: str, file: str, value: str) -> None:
+    async def set_cgroup_item(self, name: str, file: str, value: str) -> None:
         (self.rules.add if file == "devices.allow" else self.rules.discard)(value)
         if self._is_late:
             self._is_late = False

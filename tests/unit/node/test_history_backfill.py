@@ -24,7 +24,7 @@ class Others:
         self.age = 0.0
         self.looks = 0
 
-    unread = None
+    read_error = None
 
     async def request(self, *_arguments: Any) -> None:
         raise Unavailable("it is off")
@@ -44,7 +44,7 @@ async def test_gaps_are_rescanned_only_when_offline_member_returns(
         draft.put(MEMBERS, str(number), Member(number=number))
     store = cast(Store, SimpleNamespace(view=lambda: draft, member=1))
     own = SimpleNamespace(
-        past=two, watch=lambda *tables: Watch(set(), frozenset(tables)), liveness=lambda: {2: two.age}
+        history=two, watch=lambda *tables: Watch(set(), frozenset(tables)), liveness=lambda: {2: two.age}
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(History(store, cast(Peers, two)).maintain, cast(RaftNode, own))

@@ -18,8 +18,8 @@ async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path
     """The remount fails because the container's directory for device state is missing."""
     there = AttachedDevice({"type": "lxcfs", "number": "1"}, [Mount(Path("/var/lib/lxcfs/proc/stat"), "/proc/stat")])
     running = SimpleNamespace(name="c1", alive=True, init=SimpleNamespace(pid=0))
-    live: Any = SimpleNamespace(running=running, plugged={LXCFS: there}, lock=trio.Lock())
-    live.save_attached_devices = lambda file: save_attached_devices(file, live.plugged)
+    live: Any = SimpleNamespace(running=running, attached_devices={LXCFS: there}, lock=trio.Lock())
+    live.save_attached_devices = lambda file: save_attached_devices(file, live.attached_devices)
     spawner: Any = None
     with capture_logs() as said, trio.move_on_after(4 * 3600):
         await LxcfsWatcher(tmp_path, {"c1": live}).run(spawner)

@@ -33,10 +33,17 @@ async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace
     draft.put(MEMBERS, "1", document)
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=draft.transaction("test", "test", 1))
     await nursery.start(log.run)
-    store, listener = Store(log, 1), SimpleNamespace(show=lambda *_: None)
+    store, listener = Store(log, 1), SimpleNamespace(set_certificates=lambda *_: None)
     members = SimpleNamespace(reachable=lambda: {1})
     node = SimpleNamespace(
-        directory=tmp_path, store=store, log=log, member=1, own=own, shown=own, locks=Locks(), members=members
+        directory=tmp_path,
+        store=store,
+        log=log,
+        member=1,
+        client_keypair=own,
+        server_keypair=own,
+        locks=Locks(),
+        members=members,
     )
     return node, Endpoints(cast(Node, node), cast(Listener, listener))
 
@@ -46,23 +53,23 @@ async def test_key_stays_trusted_when_failed_rotation_is_retried(
 ) -> None:
     """Regression: a retry locked the member out if quorum had been lost after the new key was installed."""
     node, endpoints = await _alone(tmp_path, nursery)
-    own, store, log = node.own, node.store, cast(RaftNode, node.store.log)
+    own, store, log = node.client_keypair, node.store, cast(RaftNode, node.store.log)
     commit = log.commit
 
     async def lose_quorum(transaction: Transaction, timeout: float = 5.0) -> Outcome:
-        if node.own is not own:
+        if node.client_keypair is not own:
             raise NotProposed((2, 3))
         return await commit(transaction, timeout)
 
     async def look() -> None:
         found = member_db.find_member(store.view(), 1)
         assert found is not None
-        assert node.own.fingerprint in member_db.pins(store.view(), found)
+        assert node.client_keypair.fingerprint in member_db.pins(store.view(), found)
 
     with monkeypatch.context() as patch, pytest.raises(Unavailable):
         patch.setattr(log, "commit", lose_quorum)
         await endpoints.replace_member_keypair(keypair.generate(), "test", "test")
-    assert node.own is not own
+    assert node.client_keypair is not own
     monkeypatch.setattr(endpoints, "_await_others", look)
     await endpoints.replace_member_keypair(keypair.generate(), "test", "test")
 
@@ -93,7 +100,7 @@ async def test_late_startup_record_keeps_announced_key(
 ) -> None:
     """Regression: the member switched to an untrusted key, so a crash at that moment would have locked it out."""
     node, endpoints = await _alone(tmp_path, nursery)
-    node.operations, recorded = SimpleNamespace(belong_to=lambda *_: None), trio.Event()
+    node.operations, recorded = SimpleNamespace(set_identity=lambda *_: None), trio.Event()
 
     async def start_meanwhile() -> None:
         nursery.start_soon(_Daemon(tmp_path, None, Events())._record_start, cast(Node, node), recorded)
@@ -102,10 +109,10 @@ async def test_late_startup_record_keeps_announced_key(
 
     def look(_pair: object) -> None:
         view = node.store.view()
-        assert node.own.fingerprint in member_db.pins(view, member_db.members(view)[0])
+        assert node.client_keypair.fingerprint in member_db.pins(view, member_db.members(view)[0])
 
     monkeypatch.setattr(endpoints, "_await_others", start_meanwhile)
-    monkeypatch.setattr(endpoints, "show", look)
+    monkeypatch.setattr(endpoints, "set_certificate", look)
     await endpoints.replace_member_keypair(keypair.generate(), "test", "test")
     await recorded.wait()
 
@@ -125,8 +132,10 @@ async def test_unsaved_key_stays_trusted_only_if_next_start_installs_it(
 
 async def test_failure_to_install_cluster_key_does_not_stop_daemon(tmp_path: Path, nursery: trio.Nursery) -> None:
     node, endpoints = await _alone(tmp_path, nursery)
-    node.notes, before = LocalState(tmp_path / "notes"), node.own
-    await node.store.transact(lambda draft: draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True)), author="", request="")
+    node.local_state, before = LocalState(tmp_path / "notes"), node.client_keypair
+    await node.store.transact(
+        lambda draft: draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True)), requestor="", request=""
+    )
     (tmp_path / "cluster.new").mkdir()
     await endpoints.rotate_shared_key(node.store.log)
-    assert node.own != before
+    assert node.client_keypair != before

@@ -24,8 +24,10 @@ from tests.harness.raft.transactions import member_put
 
 def _removals(log: RaftNode, directory: Path) -> remove_member.MemberRemovals:
     number = log.identity.member
-    node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, locks=Locks(), shown=generate())
-    node.notes, node.members = LocalState(directory / f"notes{number}"), SimpleNamespace(reachable=set)
+    node: Any = SimpleNamespace(
+        store=Store(log, number), log=log, member=number, locks=Locks(), server_keypair=generate()
+    )
+    node.local_state, node.members = LocalState(directory / f"notes{number}"), SimpleNamespace(reachable=set)
     return remove_member.MemberRemovals(node, cast(Any, None))
 
 

@@ -25,11 +25,13 @@ async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path
     await nursery.start(log.run)
     store, abandoned = Store(log, 1), Container(name="c", member=2, pool="ceph")
     await store.transact(lambda draft: draft.put(CONTAINERS, "id", abandoned), requestor="test", request="create")
-    node: Any = SimpleNamespace(store=store, member=1, notes=LocalState(tmp_path), locks=Locks(), directory=tmp_path)
-    node.notes.put(MOVES, "id", MoveIntent("take", "ceph", "c", []))
+    node: Any = SimpleNamespace(
+        store=store, member=1, local_state=LocalState(tmp_path), locks=Locks(), directory=tmp_path
+    )
+    node.local_state.put(MOVES, "id", MoveIntent("take", "ceph", "c", []))
     move_db.begin(late := Tx(log.state), "id", "c", "operation", is_abandoned=True)
 
     await MoveFinalizer(node, AsyncMock(), AsyncMock()).recover(nursery)
-    assert not node.notes.names(MOVES)
+    assert not node.local_state.names(MOVES)
     await log.commit(late.transaction("test", "begin", 1))
     assert store.view().get(CONTAINERS, "id") == abandoned

@@ -55,7 +55,7 @@ async def test_osd_pool_is_kept_when_creation_outcome_is_unknown(
         async with shared.creating(POOL) as made:
             if error:
                 raise error
-            await node.store.transact(lambda draft: pools_db.begin(draft, made, me), author="test", request="create")
+            await node.store.transact(lambda draft: pools_db.begin(draft, made, me), requestor="test", request="create")
 
     with pytest.raises(NodeError, match="refused"):
         await create(NodeError("refused"))
@@ -106,6 +106,6 @@ async def test_late_deletion_spares_osd_pool_reused_by_new_pool(
     old, new = (
         Pool(name=one, driver="ceph", config={"ceph.osd.pool_name": osd}) for one, osd in (("p", "p"), (name, place))
     )
-    await node.store.transact(lambda draft: pools_db.begin(draft, new, 1), author="test", request="create")
+    await node.store.transact(lambda draft: pools_db.begin(draft, new, 1), requestor="test", request="create")
     await SharedPools(node, Pools(node)).remove(old)
     assert removed == gone

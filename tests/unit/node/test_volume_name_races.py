@@ -80,11 +80,11 @@ class SharedPoolCluster:
         driver.images, driver.held = self.images, self.held
         driver.mount_point.mkdir(parents=True, exist_ok=True)
         node: Any = SimpleNamespace(
-            store=Store(log, number), log=log, member=number, notes=LocalState(folder / "notes")
+            store=Store(log, number), log=log, member=number, local_state=LocalState(folder / "notes")
         )
-        node.bookmark = WatermarkWriter(folder, node.store)
-        node.locks, node.arrears, node.wait_until_ready = Locks(), RetryQueue(), trio.lowlevel.checkpoint
-        pools: Any = SimpleNamespace(driver=lambda name: driver, held=lambda name: nullcontext())
+        node.watermark = WatermarkWriter(folder, node.store)
+        node.locks, node.retry_queue, node.wait_until_ready = Locks(), RetryQueue(), trio.lowlevel.checkpoint
+        pools: Any = SimpleNamespace(driver=lambda name: driver, mount_lock=lambda name: nullcontext())
         return Volumes(node, pools)
 
     async def make(self, member: Volumes, name: str) -> str:

@@ -15,7 +15,8 @@ from tests.harness.raft.cluster import within
 async def test_vouched_key_expires_unless_recorded(autojump_clock: trio.testing.MockClock, in_documents: int) -> None:
     """The key is vouched for during five seconds. Once it is in the database, no vouching is needed."""
     log = SimpleNamespace(
-        vouched=lambda _key: 4 if trio.current_time() < 5 else 0, until=lambda condition: within(60, condition)
+        reported_key_owner=lambda _key: 4 if trio.current_time() < 5 else 0,
+        wait_until=lambda condition: within(60, condition),
     )
     trust: Any = SimpleNamespace(_store=SimpleNamespace(log=log), member_of=lambda _key: in_documents)
     with trio.move_on_after(30) as waited:

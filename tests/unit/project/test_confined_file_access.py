@@ -89,7 +89,7 @@ ALLOWED_CALLS = {
     "node/instances/running/lxc_config.py: file.write_text": _OWN,
     "node/instances/running/handle.py: shutil.rmtree": _OWN,
     "node/instances/backups/importer.py: trio.open_file": _TARBALL,
-    "node/storage/optimized_transfer.py: (path / _DESCRIPTION).write_bytes": "a new file, where nobody else writes",
+    "node/storage/optimized_transfer.py: (path / _BACKUP_YAML).write_bytes": "a new file, where nobody else writes",
     "node/images/multipart.py: trio.open_file": _TARBALL,
     "node/images/files.py: os.open": _TARBALL,
     "node/images/files.py: shutil.disk_usage": "how much room there is",

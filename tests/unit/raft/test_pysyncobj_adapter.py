@@ -29,7 +29,7 @@ def test_pysyncobj_source_matches_reviewed_version() -> None:
 def test_private_names_exist_and_are_used_only_in_adapter() -> None:
     folder = Path(pysyncobj_adapter.__file__).parent
     users = {path.name for path in folder.glob("*.py") if "_SyncObj__" in path.read_text()}
-    assert users == {"core.py"}
+    assert users == {"pysyncobj_adapter.py"}
     names = set(re.findall(r"_SyncObj__(\w+)", Path(pysyncobj_adapter.__file__).read_text())) - {"raft"}
     source = SOURCE.read_text()
     assert {name for name in names if f"self.__{name}" not in source} == set()

@@ -345,7 +345,7 @@ def a_leader_without_followers_answers_no_read() -> None:
     assert lone.results == ["read"]
 
 
-@breaks_without(Consensus, "established", property(lambda core: core.is_leader))
+@breaks_without(Consensus, "has_committed_in_term", property(lambda core: core.is_leader))
 def a_new_leader_knows_what_is_committed_only_after_an_entry_of_its_own() -> None:
     lone = ScriptedMember()
     lone.elect()
@@ -356,7 +356,7 @@ def a_new_leader_knows_what_is_committed_only_after_an_entry_of_its_own() -> Non
     assert not lone.results
 
 
-@breaks_without(membership, "refusal", lambda old, new, leader: None)
+@breaks_without(membership, "rejection_reason", lambda old, new, leader: None)
 def majorities_overlap() -> None:
     lone = ScriptedMember(voters=(1, 2, 3), learners=(4, 5))
     lone.lead()
