@@ -39,6 +39,7 @@ from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import logs
+from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import ContainerManager
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
@@ -186,7 +187,7 @@ class _Daemon:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = ContainerManager(node, storage, networks, images)
+        containers = ContainerManager(node, storage, networks, images, LxcDriver(node, storage))
         resources = ResourceManagers(containers, images, storage, networks)
         configuration, endpoints = Configuration(node, listener), Endpoints(node, listener)
         return Services(

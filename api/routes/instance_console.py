@@ -34,12 +34,12 @@ async def attach_console(call: ApiRequest) -> Response:
 async def show_console_log(call: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(call)
-    return raw(await console.read_log(call.parts.containers.runner.paths(container.name).console))
+    return raw(await console.read_log(call.parts.containers.runner, container.name))
 
 
 @route("DELETE", "/1.0/containers/<name>/console", extension="console")
 async def clear_console_log(call: ApiRequest) -> Response:
     """Clear a container's console log."""
     container = await find_local_container(call)
-    await console.clear_log(call.parts.containers.runner.paths(container.name).console)
+    await console.clear_log(call.parts.containers.runner, container.name)
     return empty()

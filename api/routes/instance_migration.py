@@ -142,7 +142,7 @@ async def receive_container(call: ApiRequest, source: Source, wanted: instance_d
     stored = source.live
     live = stored and (source.mode == "push" or CRIU_SOCKET in source.secrets)
     if live:
-        migration_manager.require_criu("destination")
+        call.parts.containers.migrations.require_criu("destination")
     if source.type != "copy":  # Cluster members have the same pools.
         wanted = migration_manager.with_local_pool(call.node.store.view(), wanted)
     own = call.parts.containers

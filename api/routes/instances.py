@@ -26,7 +26,6 @@ from lxdnode.api.types.instances import (
 )
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import canonical, number
-from lxdnode.drivers.lxc import checkpoint
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.instances import creation, name_reservations, source, states, validation
 from lxdnode.node.instances import db as instance_db
@@ -230,7 +229,12 @@ async def rename_or_move_container(call: ApiRequest) -> Response:
     if body.migration and body.pool:
         return _change_pool(call, container, body)
     if body.migration and call.query.get("target"):
-        return _move(call, container, body.name or container.name, body.live and checkpoint.is_installed())
+        return _move(
+            call,
+            container,
+            body.name or container.name,
+            body.live and call.parts.containers.runner.checkpoints.is_available(),
+        )
     if body.migration:
         live = call.parts.containers.migrations.is_live(container.id, body.live)
         container_only = body.container_only or body.instance_only

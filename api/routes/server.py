@@ -55,7 +55,7 @@ def _environment(call: ApiRequest) -> dict[str, Any]:
         node.server_keypair,
         node.settings.get("core.https_address"),
         parts.storage.driver_versions(),
-        parts.containers.runner.version,
+        parts.containers.runner.driver.version,
         node.store.exclusion_reason,
     )
 

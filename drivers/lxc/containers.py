@@ -36,7 +36,14 @@ from lxdnode.drivers.linux.process import (
 )
 from lxdnode.drivers.linux.procfs import namespace_of
 from lxdnode.drivers.lxc import checkpoint
-from lxdnode.drivers.lxc.config_file import PAYLOAD_PREFIX, Configuration, cgroup_names, render
+from lxdnode.drivers.lxc.config_file import (
+    PAYLOAD_PREFIX,
+    Configuration,
+    cgroup_names,
+    has_device_rules,
+    is_default_rule,
+    render,
+)
 from lxdnode.drivers.lxc.criu import precopy
 from lxdnode.drivers.lxc.criu.dump_args import DumpTarget
 from lxdnode.drivers.lxc.criu.images import Pages
@@ -319,6 +326,11 @@ class Runtime:
     async def precopy_memory(self, subject: DumpTarget, state: Path, rounds: precopy.PrecopyLimits) -> list[Pages]:
         """Pre-copy a running container's memory in rounds, and return the page counts of each round."""
         return await precopy.pre_dump(self.spawner, subject, state, rounds)
+
+    async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:
+        """Grant or revoke a device cgroup rule, unless the host cannot set rules or every container has this one."""
+        if has_device_rules(self.layout) and not is_default_rule(rule):
+            await self.set_cgroup_item(name, "devices.allow" if allowed else "devices.deny", rule)
 
     async def set_cgroup_item(self, name: str, file: str, value: str) -> None:
         """Change a device cgroup rule (such as `devices.allow`) through liblxc, which handles both cgroup versions.

@@ -99,9 +99,9 @@ class Orphans:
     async def forget(self, names: Collection[str]) -> list[OrphanResult]:
         """Delete the named orphaned volumes."""
         await self._node.wait_until_ready()
-        runtime, done = self._containers.runner.runtime, []
+        done = []
         async with self._locked_orphans(names) as volumes:
-            running = dict(await trio.to_thread.run_sync(lambda: list(runtime.scan())))
+            running = await self._containers.runner.driver.running_names()
             for found in volumes:
                 item = OrphanResult(found.name, "deleted")
                 try:

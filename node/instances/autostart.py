@@ -10,11 +10,10 @@ import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
-from lxdnode.drivers.lxc.forkserver.client import open_fork_server
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -98,10 +97,8 @@ class Autostart:
 
     async def _stop_all_without_database(self) -> None:
         """Stop all running containers in parallel without updating the database, which is too old to identify them."""
-        runner = self._containers.runner
-        async with open_fork_server() as spawner, trio.open_nursery() as nursery:
-            runtime = Runtime(spawner, runner.layout, self._node.directory / "containers")
-            for running in (await runtime.reattach_all(lambda name: runner.paths(name).stopped)).values():
+        async with trio.open_nursery() as nursery:
+            for running in (await self._containers.runner.driver.find_all()).values():
                 nursery.start_soon(_shut_down, running)
 
     async def _stop_and_log_errors(self, found: Expanded) -> None:
@@ -133,7 +130,7 @@ class Autostart:
         await lifecycle.runner.reports.report(found.id, STOPPED, event, power=power)
 
 
-async def _shut_down(running: RunningContainer) -> None:
+async def _shut_down(running: RunningInstance) -> None:
     try:
         await running.freeze(False)
         with trio.move_on_after(_DEFAULT_SHUTDOWN_TIMEOUT):

@@ -17,6 +17,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys
+from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.intents import check_no_pending_intent
 from lxdnode.node.instances.moves.inflight import Transfers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, Expanded, expand
@@ -25,7 +26,6 @@ from lxdnode.node.instances.root_volume import RootVolumes, root_size
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.snapshots import checkpoints
 from lxdnode.node.instances.snapshots.db import batched_deletions
 from lxdnode.node.instances.source import ContainerSource, ImageSource, MigrationSource
 from lxdnode.node.networks.manager import Networks
@@ -55,11 +55,13 @@ class Lifecycle:
     Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images) -> None:
+    def __init__(
+        self, node: Node, storage: Storage, networks: Networks, images: Images, driver: InstanceDriver
+    ) -> None:
         self._node = node
         self._networks = networks
         self._images = images
-        self.runner = Runner(node, storage, networks, self._on_exit)
+        self.runner = Runner(node, storage, networks, driver, self._on_exit)
         self.root_volumes = RootVolumes(node, storage, self.runner)
         self.renames = Renames(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
@@ -160,7 +162,7 @@ class Lifecycle:
         if raw and raw != old.local.get("raw.lxc"):
             # Dry run first: its error messages are clearer.
             db.update(Tx(self._node.log.state), old.id, self.host, **wanted)
-            await preflight.check_raw_lxc(self.runner, raw)
+            await self.runner.driver.validate(wanted["config"])
 
     async def rename(self, id: str, new: str, requestor: str) -> None:
         """Rename a stopped container, along with its volume and logs."""
@@ -222,7 +224,7 @@ class Lifecycle:
             return
         if not self.runner.reports.expand_with_pending(id).status.stateful:
             raise NodeError("Container has no existing state to restore.")
-        checkpoints.require_criu("Failed to restore container state.")
+        self.runner.checkpoints.require("Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
 
     async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
@@ -242,7 +244,7 @@ class Lifecycle:
             return
         live = self._require_running(id, "The container is already stopped")
         if stateful:
-            checkpoints.require_criu("Unable to checkpoint the container.")
+            self.runner.checkpoints.require("Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) == "stop":
             await live.running.kill()
             async with self._node.locks.hold(id, "stop"):
@@ -262,7 +264,7 @@ class Lifecycle:
     async def _abort_start(self, id: str) -> bool:
         if self._node.locks.holder(id) == "start" and self.runner.checkpoints.abort_restore(id):
             return True
-        return self.runner.discovered.is_set() and await self.runner.runtime.abort_start(self.runner.reports.name(id))
+        return self.runner.discovered.is_set() and await self.runner.driver.abort_start(self.runner.reports.name(id))
 
     async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
         """Stop a container as `stop` does, and start it again.
@@ -373,7 +375,7 @@ class Lifecycle:
         await self._thaw(id, live)
         live.busy = True
         try:
-            async with self.runner.checkpoints.checkpointed(self.runner.runtime, id, live, stop=True):
+            async with self.runner.checkpoints.checkpointed(id, live, stop=True):
                 pass
             await live.ended.wait()
         finally:

@@ -9,6 +9,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, logs
 from lxdnode.node.instances.autostart import Autostart
 from lxdnode.node.instances.backups.manager import Backups
+from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.intents import MOVES, VOLUMES, containers_with_intents, drop_taken_over_intents
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migrations.manager import Migrations
@@ -34,8 +35,10 @@ class ContainerManager(Lifecycle):
     attributes. Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images) -> None:
-        super().__init__(node, storage, networks, images)
+    def __init__(
+        self, node: Node, storage: Storage, networks: Networks, images: Images, driver: InstanceDriver
+    ) -> None:
+        super().__init__(node, storage, networks, images, driver)
         self._storage = storage
         self.boot = Autostart(node, self)
         self._changes = ContainerReconciler(node, storage, self)

@@ -31,7 +31,8 @@ class ForkServer:
         self._ready = trio.Event()
         self.pid = 0
 
-    async def _supervise(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the fork server until cancelled. Containers keep running afterwards."""
         while True:
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs, open(_interposer(), "rb") as interposer:  # noqa: ASYNC230 - once per spawner
@@ -187,6 +188,6 @@ async def open_fork_server() -> AsyncIterator[ForkServer]:
     """Run the liblxc fork server during the `async with` block. Containers keep running afterwards."""
     spawner = ForkServer()
     async with trio.open_nursery() as nursery:
-        await nursery.start(spawner._supervise)
+        await nursery.start(spawner.run)
         yield spawner
         nursery.cancel_scope.cancel()

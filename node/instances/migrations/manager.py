@@ -15,7 +15,6 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import number
 from lxdnode.drivers.linux import idmap
-from lxdnode.drivers.lxc import checkpoint
 from lxdnode.drivers.storage.base import Freezer
 from lxdnode.drivers.storage.btrfs import streams as btrfs
 from lxdnode.node.errors import Invalid, NodeError
@@ -59,12 +58,6 @@ _NO_CRIU = (
 )
 
 
-def require_criu(side: Literal["source", "destination"]) -> None:
-    """Raise NodeError if CRIU is not installed on this server, which is the given side of a live migration."""
-    if not checkpoint.is_installed():
-        raise NodeError(_NO_CRIU.format(side))
-
-
 class Migrations:
     """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
 
@@ -73,11 +66,16 @@ class Migrations:
         self._storage = storage
         self._containers = containers
 
+    def require_criu(self, side: Literal["source", "destination"]) -> None:
+        """Raise NodeError if CRIU is not installed on this server, which is the given side of a live migration."""
+        if not self._containers.runner.checkpoints.is_available():
+            raise NodeError(_NO_CRIU.format(side))
+
     def is_live(self, id: str, wanted: bool) -> bool:
         """Return whether a migration will be live: it was requested, and the container is running."""
         if not wanted or self._containers.runner.live(id) is None:
             return False
-        require_criu("source")
+        self.require_criu("source")
         return True
 
     async def receive(
@@ -100,7 +98,15 @@ class Migrations:
         """
         id = str(uuid.uuid4())
         sink = ContainerSink(
-            self._node, self._storage, id, sockets, report, on_reserved, live_migration, with_checkpoints
+            self._node,
+            self._storage,
+            self._containers.runner.checkpoints,
+            id,
+            sockets,
+            report,
+            on_reserved,
+            live_migration,
+            with_checkpoints,
         )
         with self._containers.transfers.incoming(id):
             await self._containers.create(id, wanted, MigrationSource(sink=sink), operation, requestor)

@@ -9,12 +9,11 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures, name_of
 from lxdnode.drivers.linux import idmap
-from lxdnode.drivers.lxc import checkpoint
-from lxdnode.drivers.lxc.criu import external_mounts
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import Snapshot, expand
+from lxdnode.node.instances.driver import CheckpointDriver
+from lxdnode.node.instances.records import Snapshot
 from lxdnode.node.instances.running.handle import ContainerPaths
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
@@ -30,10 +29,6 @@ FINAL = "final"
 """Subdirectory of the transferred checkpoint directory that holds the final CRIU dump, as in LXD."""
 _MAX_TIMESTAMP = 253402300799
 """Unix timestamp of the last second of the year 9999."""
-_IDMAP_MISMATCH = (
-    "Cannot migrate the processes of {}: the ID map on the source server ({}) differs from the one here "
-    "({}). Copy the container with --stateless"
-)
 
 
 class ContainerSink:
@@ -49,6 +44,7 @@ class ContainerSink:
         self,
         node: Node,
         storage: Storage,
+        checkpoints: CheckpointDriver,
         id: str,
         sockets: MigrationSockets,
         report: ProgressCallback,
@@ -58,6 +54,7 @@ class ContainerSink:
     ) -> None:
         self._node = node
         self._storage = storage
+        self._checkpoints = checkpoints
         self._id = id
         self._on_reserved = on_reserved
         self._with_checkpoints = with_checkpoints
@@ -129,14 +126,7 @@ class ContainerSink:
             NodeError: The checkpoint's ID map differs from the container's on this server.
             DriverError: The checkpoint is invalid or cannot be restored here.
         """
-        await trio.to_thread.run_sync(self._validate_checkpoint_sync, what, state)
-
-    def _validate_checkpoint_sync(self, what: str, state: Path) -> None:
-        checkpoint.require_regular_files(state)  # Opening a FIFO among the files would block.
-        if differ := checkpoint.idmap_mismatch(state, expand(self._node.store.view(), self._id).idmap):
-            raise NodeError(_IDMAP_MISMATCH.format(what, *differ))
-        external_mounts.check_mounts(state)
-        state.chmod(0o700)
+        await trio.to_thread.run_sync(self._checkpoints.validate, self._id, what, state)
 
     async def accept(self) -> None:
         """Report to the source that the migration succeeded."""

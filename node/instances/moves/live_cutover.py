@@ -11,7 +11,6 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.criu.images import Pages
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded
@@ -40,7 +39,7 @@ async def live_cutover(
     found: Expanded,
     live: ContainerHandle,
     directory: Path | None = None,
-    predumps: Sequence[Pages] = (),
+    predumps: Sequence[int] = (),
 ) -> AsyncIterator[None]:
     """Checkpoint a running container and keep it frozen while the block transfers it.
 
@@ -49,15 +48,13 @@ async def live_cutover(
 
     Args:
         directory: Directory for the checkpoint. Defaults to the container's volume.
-        predumps: Memory pre-dumps taken while the container was running.
+        predumps: Page counts of the memory pre-dumps taken while the container was running.
     """
     check_not_frozen(live)
     runner, is_written, has_left = containers.runner, False, False
     live.busy = True
     try:
-        written = runner.checkpoints.checkpointed(
-            runner.runtime, found.id, live, stop=True, predumps=predumps, directory=directory
-        )
+        written = runner.checkpoints.checkpointed(found.id, live, stop=True, predumps=predumps, directory=directory)
         with ExitStack() as stack:
             stack.enter_context(containers.transfers.checkpointing(found.id))
             async with written, live.running.while_frozen():

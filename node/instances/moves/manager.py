@@ -10,7 +10,6 @@ from functools import partial
 import msgspec
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc.criu.images import Pages
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
@@ -21,7 +20,6 @@ from lxdnode.node.instances.moves.live_cutover import check_not_frozen, checkpoi
 from lxdnode.node.instances.moves.receiving import HandoverRequest, MoveReceiver
 from lxdnode.node.instances.records import BACKUPS, Container, expand
 from lxdnode.node.instances.running.handle import ContainerHandle
-from lxdnode.node.instances.snapshots import checkpoints
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.storage.optimized_transfer import TransferSpec
@@ -112,14 +110,14 @@ class Moves(MoveReceiver):
         """
         check_not_frozen(live)
         runner, found = self._containers.runner, expand(self._node.store.view(), id)
-        ahead, predumps = msgspec.structs.replace(handover, ahead=True), list[Pages]()
+        ahead, predumps = msgspec.structs.replace(handover, ahead=True), list[int]()
         try:
             await self._begin(id, handover, requestor)
             await self._precopy(id, target, ahead)
-            if rounds := await checkpoints.predump_settings(found.config):
+            if await runner.checkpoints.can_predump(found.config):
                 try:
                     with self._containers.transfers.checkpointing(id):
-                        predumps = await runner.checkpoints.predump(runner.runtime, id, live, rounds)
+                        predumps = await runner.checkpoints.predump(id, live, found.config)
                 except DriverError as error:
                     raise checkpoint_failure(found.name, error) from None
                 await self._precopy(id, target, ahead)

@@ -28,7 +28,6 @@ from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.moves.finalize import MoveFinalizer
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.root_volume import root_size
-from lxdnode.node.instances.snapshots import checkpoints
 from lxdnode.node.storage.import_checks import trust_checkpoint
 from lxdnode.node.storage.optimized_transfer import TransferSpec
 from lxdnode.node.store.tables import Tx
@@ -158,7 +157,7 @@ class MoveReceiver(MoveFinalizer):
                     await self._try_finalize(other)
         await self._check_no_orphans(pool, request.name, snapshots)
         if request.live:
-            checkpoints.require_criu("Unable to perform container live migration.")
+            self._containers.runner.checkpoints.require("Unable to perform container live migration.")
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
 
     def _check_not_restarted(self, id: str, request: HandoverRequest) -> None:

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import structlog
@@ -22,16 +22,13 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import scm_rights
-from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.blocking_io import open_files, run_blocking
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.linux.procfs import open_namespace
-from lxdnode.drivers.lxc.containers import RunningContainer, StopReason
-from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Devices, Expanded
+from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
-from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.instances.running.instance import RunningInstance
 
 logger = structlog.get_logger(__name__)
 DEVLXD_EVENT_TYPES = ("config", "device")
@@ -199,7 +196,7 @@ class ContainerHandle:
 
     def __init__(
         self,
-        running: RunningContainer,
+        running: RunningInstance,
         found: Expanded,
         attached: dict[str, AttachedDevice],
         listening: socket.socket | None,
@@ -218,7 +215,7 @@ class ContainerHandle:
         self.pausing = False
         self.held: Callable[[], Awaitable[None]] | None = None
         self.ended = trio.Event()
-        self.target: StopReason = "stop"
+        self.target: Literal["stop", "reboot"] = "stop"
 
     async def serve_devlxd(self, directory: Path, handler: Callable[[], Awaitable[None]]) -> None:
         """Run the devlxd handler `handler` until the container exits, creating the socket in `directory`
@@ -304,72 +301,3 @@ def load_applied(file: Path) -> AppliedConfig | None:
         return msgspec.json.decode(file.read_bytes(), type=AppliedConfig)
     except FileNotFoundError:
         return None
-
-
-class LiveContainers:
-    """Registry of the running containers. Containers are looked up by ID, and their files by container name."""
-
-    def __init__(self, node: Node, storage: Storage) -> None:
-        self._node = node
-        self._storage = storage
-        self._live: dict[str, ContainerHandle] = {}
-        self.apparmor = AppArmor(node.directory)
-
-    def live(self, id: str) -> ContainerHandle | None:
-        """Return the handle of a running container, or None if it is not running."""
-        return self._live.get(id)
-
-    def all(self) -> dict[str, ContainerHandle]:
-        """Return the handles of all running containers, by ID."""
-        return dict(self._live)
-
-    def bridged(self) -> Iterator[tuple[str, Nic]]:
-        """Yield (container name, NIC) for each bridged NIC of each running container."""
-        return ((live.running.name, nic) for live in self._live.values() for nic in live.bridged)
-
-    def _attached_device_configs(self) -> Iterator[tuple[str, str, list[Mapping[str, str]]]]:
-        """Yield (ID, name, configurations of the attached devices) for each running container."""
-        for id, live in self._live.items():
-            yield id, live.running.name, [attached.entry for attached in live.attached_devices.values()]
-
-    def state(self, id: str) -> str:
-        """Return a container's actual state on this host: stopped, running or frozen."""
-        live = self._live.get(id)
-        if live is None or not live.running.alive:
-            return STOPPED
-        return FROZEN if live.is_frozen else RUNNING
-
-    def paths(self, name: str) -> ContainerPaths:
-        """Return the paths of a container's logs and runtime files."""
-        return ContainerPaths(self._node.directory, name)
-
-    async def unload_apparmor_profile(self, name: str) -> None:
-        """Unload the AppArmor profile of a stopped container. A failure is logged."""
-        try:
-            await trio.to_thread.run_sync(self.apparmor.unload, name)
-        except OSError as error:
-            logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
-
-    def remove_runtime_files(self, name: str) -> None:
-        """Remove a container's device directory and AppArmor profile. Its logs stay until they expire or the name is
-        reused.
-        """
-        self.paths(name).remove()
-        self.apparmor.remove(name)
-
-    def rename(self, old: str, new: str) -> None:
-        """Move a container's logs to its new name, and remove the AppArmor profile of the old name."""
-        self.paths(old).rename(self.paths(new))
-        self.apparmor.remove(old)
-
-    def rootfs(self, found: Expanded) -> Path:
-        """Return the path of a container's rootfs.
-
-        Raises:
-            DriverError: The rootfs is not a real directory.
-        """
-        return self._storage.root(found.container.pool, found.name)
-
-    async def disk_usage(self, found: Expanded) -> int | None:
-        """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
-        return await self._storage.usage(found.container)

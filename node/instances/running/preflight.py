@@ -1,10 +1,8 @@
 """Preflight checks of a container's configuration against this host. They change nothing."""
 
-from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import expand
-from lxdnode.node.instances.running import lxc_config
+from lxdnode.node.instances.running import start_settings
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -22,14 +20,5 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
     found = expand(node.store.view(), id)
     instance_db.fill_volatile(Tx(node.log.state), id, runner.host)  # Dry run, for validation only.
     if found.config.get("raw.apparmor") and runner.live(id) is None:
-        await runner.apparmor.check(lxc_config.confinement(found.name, found.config))
-    await check_raw_lxc(runner, found.config.get("raw.lxc", ""))
-
-
-async def check_raw_lxc(runner: Runner, lines: str) -> None:
-    """Raise NodeError if liblxc cannot parse a `raw.lxc` value."""
-    try:
-        if lines:
-            await runner.runtime.check(lines)
-    except DriverError:
-        raise NodeError("Failed to load raw.lxc") from None
+        await runner.apparmor.check(start_settings.confinement(found.name, found.config))
+    await runner.driver.validate(found.config)

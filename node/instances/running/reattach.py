@@ -5,24 +5,31 @@ while the daemon was down.
 """
 
 from collections.abc import Iterator, Mapping
+from typing import Protocol
 
 import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.cgroup import Layout, remove
-from lxdnode.drivers.lxc.config_file import cgroup_names
-from lxdnode.drivers.lxc.containers import RunningContainer
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, KIND, Expanded, expand
-from lxdnode.node.instances.running import lxc_config
-from lxdnode.node.instances.running.handle import ContainerHandle, LiveContainers
+from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
+
+
+class LiveContainers(Protocol):
+    """The methods of the runner that reattaching needs."""
+
+    def live(self, id: str) -> ContainerHandle | None: ...
+    def state(self, id: str) -> str: ...
+    async def unload_apparmor_profile(self, name: str) -> None: ...
 
 
 class Reattacher:
@@ -32,11 +39,11 @@ class Reattacher:
         ran_before_ready: IDs of the containers that were running at any time before the daemon became ready.
     """
 
-    def __init__(self, node: Node, containers: LiveContainers, reports: StatusWriter, layout: Layout) -> None:
+    def __init__(self, node: Node, containers: LiveContainers, reports: StatusWriter, driver: InstanceDriver) -> None:
         self._node = node
         self._containers = containers
         self._reports = reports
-        self._layout = layout
+        self._driver = driver
         self.ran_before_ready: set[str] = set()
 
     def mark_running(self, id: str) -> None:
@@ -45,8 +52,8 @@ class Reattacher:
             self.ran_before_ready.add(id)
 
     def own_containers(
-        self, view: View, running_now: Mapping[str, RunningContainer]
-    ) -> Iterator[tuple[Expanded, RunningContainer]]:
+        self, view: View, running_now: Mapping[str, RunningInstance]
+    ) -> Iterator[tuple[Expanded, RunningInstance]]:
         """Yield the running containers that belong to this member, and log a warning for each of the others."""
         for name, running in running_now.items():
             id = view.find(KIND, name)
@@ -71,7 +78,7 @@ class Reattacher:
                     error=str(error),
                 )
 
-    async def sync_state(self, found: Expanded, running: RunningContainer) -> None:
+    async def sync_state(self, found: Expanded, running: RunningInstance) -> None:
         """Unfreeze a reattached container unless it is meant to be frozen, and record its actual state."""
         id = found.id
         known = self._reports.pending_report(id)
@@ -120,9 +127,8 @@ class Reattacher:
 
     async def _clear(self, id: str, name: str) -> None:
         """Remove the cgroups and AppArmor profile of a container that stopped while the daemon was down."""
-        cgroups = cgroup_names(lxc_config.cgroup_name(name, id, self._node.member))
         try:
-            await trio.to_thread.run_sync(remove, self._layout, cgroups)
+            await self._driver.remove_cgroups(id, name)
         except DriverError as error:
             logger.error("failed to remove container cgroups", container=name, error=str(error))
         await self._containers.unload_apparmor_profile(name)

@@ -5,43 +5,40 @@ only from /proc.
 """
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import structlog
 import trio
 
-from lxdnode.drivers.devices.nic import start_barrier
+from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import idmap, kernel_modules, scm_rights
+from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.cgroup import detect
-from lxdnode.drivers.lxc.config_file import Configuration
-from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
-from lxdnode.drivers.lxc.forkserver.client import open_fork_server
+from lxdnode.drivers.linux.cgroup import Setting, detect
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import unsupported_keys, volatile
+from lxdnode.node.instances.driver import InstanceDriver, StartSpec
 from lxdnode.node.instances.maas.registration import Registration
-from lxdnode.node.instances.records import FROZEN, RUNNING, Expanded, expand
-from lxdnode.node.instances.running import lxc_config
+from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.instances.running import start_settings
 from lxdnode.node.instances.running.addresses import AddressGuard
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
-from lxdnode.node.instances.running.devices import DeviceManager, lxc_parts
-from lxdnode.node.instances.running.handle import ContainerHandle, LiveContainers, listen, load_applied, save_applied
-from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher, LxcfsWatcher
+from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths, listen, load_applied, save_applied
+from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher
 from lxdnode.node.instances.running.idmap_shift import RootfsShifter, VolumeShifter
+from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.limits import CgroupLimits, ignored_limits
 from lxdnode.node.instances.running.live_update import LiveUpdate, LiveUpdateQueue
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.instances.snapshots.checkpoints import Checkpoints
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.state import Node
@@ -53,38 +50,40 @@ ContainerCallback = Callable[[str, ContainerHandle], Awaitable[None]]
 """Callback that takes the ID and handle of a container that is running or has just exited."""
 
 
-class Runner(LiveContainers):
+class Runner:
     """Starts and supervises this member's containers. Its registry is complete once `discovered` is set.
 
     Args:
+        driver: Runs the containers' processes.
         on_end: Called with the ID and handle of a container that exited by itself.
     """
 
-    def __init__(self, node: Node, storage: Storage, networks: Networks, on_end: ContainerCallback) -> None:
-        super().__init__(node, storage)
+    def __init__(
+        self, node: Node, storage: Storage, networks: Networks, driver: InstanceDriver, on_end: ContainerCallback
+    ) -> None:
+        self._node = node
+        self._storage = storage
+        self.driver = driver
+        self._live: dict[str, ContainerHandle] = {}
+        self.apparmor = AppArmor(node.directory)
         self._networks = networks
         self._on_end = on_end
         self.layout = detect()
         self.range = idmap.host_range()
-        self.checkpoints = Checkpoints(node, storage)
+        self.checkpoints = driver.checkpoints
         self.rootfs_shifter = RootfsShifter(node, storage)
         self.volume_shifter = VolumeShifter(node, storage, self._attached_device_configs)
-        self.runtime: Runtime
-        self.version = ""
-        """The liblxc version. Empty until the runner has started."""
-        self._device_manager: DeviceManager
         self._devlxd_handler: ContainerCallback
         self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
         """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
         self.reports = StatusWriter(node, self.state)
         self.addresses = AddressGuard(node, networks, self.reports, self._live)
         networks.held_addresses = self.addresses.held
-        self.reattacher = Reattacher(node, self, self.reports, self.layout)
+        self.reattacher = Reattacher(node, self, self.reports, driver)
         self.discovered = trio.Event()
         self._limits = CgroupLimits(storage, self.layout, self._live, node.directory / POOLS)
         self._updates = LiveUpdateQueue(self.apply, self.start_task)
         self._device_watcher = DeviceNodeWatcher(self._live, self._updates.schedule, node.directory / POOLS)
-        self._lxcfs = LxcfsWatcher(node.directory, self._live)
         self._nursery: trio.Nursery
         self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
         self.maas = Registration(node, self.start_task)
@@ -92,30 +91,23 @@ class Runner(LiveContainers):
     async def run(
         self, devlxd_handler: ContainerCallback, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Run the liblxc fork server and supervise containers until cancelled. The containers keep running afterwards.
+        """Run the instance driver and supervise containers until cancelled. The containers keep running afterwards.
 
         Args:
             devlxd_handler: Serves devlxd for one running container.
         """
         self._devlxd_handler = devlxd_handler
-        directory = self._node.directory / "containers"
-        directory.mkdir(mode=0o711, exist_ok=True)
-        lxc_config.raise_file_limit()
-        async with open_fork_server() as spawner, trio.open_nursery() as nursery:
-            self.runtime = Runtime(spawner, self.layout, directory)
-            self.version = await spawner.request("version")
-            self._device_manager = DeviceManager(
-                self._node.directory, self._storage, self.runtime, nursery, self.volume_shifter.shifted_for
-            )
+        start_settings.raise_file_limit()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.driver.run, self.volume_shifter.shifted_for)
             self._nursery = nursery
             self.reports.start(nursery)
-            await self._lxcfs.check()
             await self._reattach_all()
             self.discovered.set()
             while self._deferred_tasks:
                 nursery.start_soon(self._deferred_tasks.pop(0))
             task_status.started()
-            nursery.start_soon(self._lxcfs.run, spawner)
+            nursery.start_soon(self.driver.maintain, self._live)
             await self._device_watcher.run()
 
     @property
@@ -125,6 +117,65 @@ class Runner(LiveContainers):
         return instance_db.Host(
             self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
         )
+
+    def live(self, id: str) -> ContainerHandle | None:
+        """Return the handle of a running container, or None if it is not running."""
+        return self._live.get(id)
+
+    def all(self) -> dict[str, ContainerHandle]:
+        """Return the handles of all running containers, by ID."""
+        return dict(self._live)
+
+    def bridged(self) -> Iterator[tuple[str, Nic]]:
+        """Yield (container name, NIC) for each bridged NIC of each running container."""
+        return ((live.running.name, nic) for live in self._live.values() for nic in live.bridged)
+
+    def _attached_device_configs(self) -> Iterator[tuple[str, str, list[Mapping[str, str]]]]:
+        """Yield (ID, name, configurations of the attached devices) for each running container."""
+        for id, live in self._live.items():
+            yield id, live.running.name, [attached.entry for attached in live.attached_devices.values()]
+
+    def state(self, id: str) -> str:
+        """Return a container's actual state on this host: stopped, running or frozen."""
+        live = self._live.get(id)
+        if live is None or not live.running.alive:
+            return STOPPED
+        return FROZEN if live.is_frozen else RUNNING
+
+    def paths(self, name: str) -> ContainerPaths:
+        """Return the paths of a container's logs and runtime files."""
+        return ContainerPaths(self._node.directory, name)
+
+    async def unload_apparmor_profile(self, name: str) -> None:
+        """Unload the AppArmor profile of a stopped container. A failure is logged."""
+        try:
+            await trio.to_thread.run_sync(self.apparmor.unload, name)
+        except OSError as error:
+            logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
+
+    def remove_runtime_files(self, name: str) -> None:
+        """Remove a container's device directory and AppArmor profile. Its logs stay until they expire or the name is
+        reused.
+        """
+        self.paths(name).remove()
+        self.apparmor.remove(name)
+
+    def rename(self, old: str, new: str) -> None:
+        """Move a container's logs to its new name, and remove the AppArmor profile of the old name."""
+        self.paths(old).rename(self.paths(new))
+        self.apparmor.remove(old)
+
+    def rootfs(self, found: Expanded) -> Path:
+        """Return the path of a container's rootfs.
+
+        Raises:
+            DriverError: The rootfs is not a real directory.
+        """
+        return self._storage.root(found.container.pool, found.name)
+
+    async def disk_usage(self, found: Expanded) -> int | None:
+        """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
+        return await self._storage.usage(found.container)
 
     async def start(
         self, id: str, event: str = "container-started", *, stateful: bool = False, held: bool = False
@@ -153,30 +204,31 @@ class Runner(LiveContainers):
             await self.before_start(found)
         if not stateful:
             await trio.to_thread.run_sync(
-                lxc_config.apply_templates, self.reports.expand_with_pending(id), rootfs, disk_map
+                start_settings.apply_templates, self.reports.expand_with_pending(id), rootfs, disk_map
             )
         chosen = self._limits.balance({id: found.config.get("limits.cpu", "")})
         async with self.volume_shifter.shifted_for(id, found.devices.values(), found.idmap), Rollback() as undo:
-            configuration, attached = await self._prepare(found, undo, idmapped, chosen.get(id, ""))
+            attached, limits = await self._prepare(found, undo, chosen.get(id, ""))
             listening = await run_blocking(id, listen, paths.devlxd)
             undo.add("close the devlxd socket", partial(scm_rights.close, listening))
             save_attached_devices(paths.attached_devices, attached)
             paths.starting.touch()
-            state = await self.checkpoints.prepare_restore(id, configuration.parts, undo, held) if stateful else None
-            async with start_barrier.serve_start_barrier(configuration):
-                try:
-                    running = await self.runtime.start(configuration, paths.configuration, state)
-                except trio.Cancelled:
-                    if not held:  # A held container is stopped when its move is finalized.
-                        # liblxc continues. The `lxc_config` marker makes the next daemon process kill the result.
-                        undo.discard()
-                    raise
+            spec = StartSpec(
+                rootfs=rootfs,
+                idmapped=idmapped,
+                limits=limits,
+                devices=attached,
+                apparmor=self.apparmor,
+                stateful=stateful,
+                held=held,
+            )
+            running = await self.driver.start(found, spec, undo)
             live = ContainerHandle(running, found, attached, listening)
             live.pausing = held
             undo.add(f"kill {found.name}", live.abort)
             self._watch(id, live)
             async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
-                await self._device_manager.post_start(found, live)
+                await self.driver.devices.post_start(found, live)
                 if stateful:
                     await run_blocking(id, self._limits.reapply, live, rootfs)
                     self._limits.write_cpus(self._limits.balance({}))
@@ -226,32 +278,21 @@ class Runner(LiveContainers):
             logger.warning("configuration key has no effect on this host", container=found.name, key=key, cause=cause)
 
     async def _prepare(
-        self, found: Expanded, undo: Rollback, idmapped: bool, cpus: str
-    ) -> tuple[Configuration, dict[str, AttachedDevice]]:
-        """Set up devices and the AppArmor profile for a start, and return the LXC configuration and the devices.
+        self, found: Expanded, undo: Rollback, cpus: str
+    ) -> tuple[dict[str, AttachedDevice], Iterable[Setting]]:
+        """Set up devices and the AppArmor profile for a start, and return the devices and the cgroup limits.
 
         Args:
-            idmapped: Use an ID-mapped mount for the rootfs.
             cpus: The container's cpuset, or "" for all CPUs.
         """
-        paths, rootfs = self.paths(found.name), self.rootfs(found)
-        undo.add(f"remove the devices of {found.name}", self._device_manager.clean, found.name)
-        attached = (
-            await trio.to_thread.run_sync(self._device_manager.prepare, found) | await self._lxcfs.mounts_for_start()
-        )
-        configuration = lxc_config.build_lxc_config(
-            found,
-            paths,
-            rootfs,
-            member=self._node.member,
-            idmapped=idmapped,
-            limits=await run_blocking(found.id, self._limits.start_settings, found.config, found.devices, rootfs, cpus),
-            parts=lxc_parts(attached),
-            apparmor=self.apparmor,
-        )
+        rootfs = self.rootfs(found)
+        undo.add(f"remove the devices of {found.name}", self.driver.devices.clean, found.name)
+        attached = await trio.to_thread.run_sync(self.driver.devices.prepare, found)
+        attached |= await self.driver.builtin_devices()
+        limits = await run_blocking(found.id, self._limits.start_settings, found.config, found.devices, rootfs, cpus)
         undo.add(f"unload the AppArmor profile of {found.name}", self.apparmor.unload, found.name)
-        await self.apparmor.load(lxc_config.confinement(found.name, found.config))
-        return configuration, attached
+        await self.apparmor.load(start_settings.confinement(found.name, found.config))
+        return attached, limits
 
     async def _fill_volatile(self, id: str) -> None:
         """Allocate any volatile keys that a container lacks for a start. Quorum is needed only if some are missing."""
@@ -277,7 +318,7 @@ class Runner(LiveContainers):
                 await self.apply_locked(id)
             except DriverError:
                 if live and live.running.alive:
-                    await self._device_manager.detach_unconfigured(expand(self._node.store.view(), id), live)
+                    await self.driver.devices.detach_unconfigured(expand(self._node.store.view(), id), live)
                 raise
 
     def update(self, id: str) -> LiveUpdate:
@@ -310,7 +351,7 @@ class Runner(LiveContainers):
         if live is None or found is None or not live.running.alive:
             return
         live.device_cgroup.set_devices(expand(self._node.store.view(), id).devices)
-        await live.device_cgroup.sync(self.runtime)
+        await live.device_cgroup.sync(self.driver)
         if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
             await kernel_modules.load(found.config.get("linux.kernel_modules", ""))
         await self._apply_apparmor_and_limits(found, live)
@@ -325,14 +366,14 @@ class Runner(LiveContainers):
         await self._storage.shared.acquire_custom_volumes(found.devices.values())
         with self.addresses.changing(found, live):
             await self._networks.write_static_leases(found)  # Before a new NIC asks for its address.
-            await self._device_manager.reconcile(found, live)
+            await self.driver.devices.reconcile(found, live)
 
     async def _apply_apparmor_and_limits(self, found: Expanded, live: ContainerHandle) -> None:
         async with Rollback() as undo:
-            if any(found.config.get(key) != live.applied.get(key) for key in lxc_config.APPARMOR_KEYS):
-                before = lxc_config.confinement(found.name, live.applied)
+            if any(found.config.get(key) != live.applied.get(key) for key in start_settings.APPARMOR_KEYS):
+                before = start_settings.confinement(found.name, live.applied)
                 undo.add("restore the previous AppArmor profile", self.apparmor.load, before)
-                await self.apparmor.load(lxc_config.confinement(found.name, found.config))
+                await self.apparmor.load(start_settings.confinement(found.name, found.config))
             await run_blocking(found.id, self._limits.apply, live, found.config, found.devices, self.rootfs(found))
 
     async def _complete_nics(self, id: str) -> Expanded:
@@ -355,7 +396,7 @@ class Runner(LiveContainers):
         self._live[id] = live
         self.reattacher.mark_running(id)
         self._device_watcher.refresh()
-        self._nursery.start_soon(live.device_cgroup.run, self.runtime)
+        self._nursery.start_soon(live.device_cgroup.run, self.driver)
         self._nursery.start_soon(self._serve, id, live)
         self._nursery.start_soon(self._wait_for_exit, id, live)
 
@@ -382,19 +423,19 @@ class Runner(LiveContainers):
 
     async def _clean(self, live: ContainerHandle) -> None:
         try:
-            await self._device_manager.post_stop(live)
+            await self.driver.devices.post_stop(live)
         except Exception as error:  # The container has exited regardless. Never crash the daemon.
             logger.error("failed to clean up container devices", container=live.running.name, exc_info=error)
         await self.unload_apparmor_profile(live.running.name)
 
     async def _reattach_all(self) -> None:
         """Reattach to running containers, and record the state changes that happened while the daemon was down."""
-        running_now = await self.runtime.reattach_all(lambda name: self.paths(name).stopped)
+        running_now = await self.driver.find_all()
         view = self._node.store.view()
         async with trio.open_nursery() as nursery:  # Each container can block for 30 seconds.
             for found, running in self.reattacher.own_containers(view, running_now):
                 nursery.start_soon(self._reattach, found, running)
-        begun = await trio.to_thread.run_sync(self._device_manager.clean_all, running_now)
+        begun = await trio.to_thread.run_sync(self.driver.devices.clean_all, running_now)
         await self.reattacher.clear_stopped(view, begun)
 
     async def reattach(self, id: str) -> None:
@@ -403,14 +444,10 @@ class Runner(LiveContainers):
             await self.reports.report(id, self.state(id))
             return
         found = expand(self._node.store.view(), id)
-        running = await self._find_running(found.name)
+        running = await self.driver.find(found.name)
         if running is not None:
             await trio.to_thread.run_sync(self.paths(found.name).create_directories)
             await self._reattach(found, running)
-
-    async def _find_running(self, name: str) -> RunningContainer | None:
-        pid = dict(await trio.to_thread.run_sync(lambda: list(self.runtime.scan()))).get(name)
-        return await self.runtime.open_running(name, pid, self.paths(name).stopped) if pid else None
 
     async def kill_by_name(self, name: str) -> None:
         """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.
@@ -419,10 +456,10 @@ class Runner(LiveContainers):
         """
         if live := next((live for live in self._live.values() if live.running.name == name), None):
             await live.abort()
-        elif running := await self._find_running(name):  # Left by a previous daemon process.
+        elif running := await self.driver.find(name):  # Left by a previous daemon process.
             await running.kill()
             await running.wait_stopped()
-            await trio.to_thread.run_sync(self._device_manager.clean, name)
+            await trio.to_thread.run_sync(self.driver.devices.clean, name)
 
     async def resume_after_move(self, id: str) -> None:
         """Resume a container that was frozen for a move and belongs to this member, even after a daemon restart."""
@@ -436,18 +473,17 @@ class Runner(LiveContainers):
         elif live.is_frozen and expand(self._node.store.view(), id).status.state != FROZEN:
             await live.running.freeze(False)
 
-    async def _reattach(self, found: Expanded, running: RunningContainer) -> None:
+    async def _reattach(self, found: Expanded, running: RunningInstance) -> None:
         """Resume supervising a running container.
 
         If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
         """
         id, paths = found.id, self.paths(found.name)
-        running = replace(running, is_start_incomplete=paths.starting.exists())
         live = ContainerHandle(running, found, load_attached_devices(paths.attached_devices), None)
         if (saved := load_applied(paths.applied)) is not None:
             live.applied, live.desired_devices = saved.config, saved.devices
         self._watch(id, live)
-        await self._device_manager.reattach(live)
+        await self.driver.devices.reattach(live)
         if running.is_start_incomplete:
             try:
                 await live.abort()

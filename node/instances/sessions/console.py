@@ -2,12 +2,9 @@
 
 import json
 from contextlib import suppress
-from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.lxc import console
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,
@@ -41,8 +38,7 @@ class ConsoleSession:
     async def run(self, _operation: Operation) -> None:
         """Relay between the client and the console until the control websocket closes or the container exits."""
         terminal, control = await self.sockets.join("0", CONTROL)
-        runtime = self._runner.runtime
-        async with console.attach(runtime.spawner, runtime.directory, self._live.running, self._found.id) as opened:
+        async with self._runner.driver.attach_console(self._found.id, self._live.running) as opened:
             await self._resize(*self._size)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive_into, terminal, opened.input.send_all)
@@ -79,22 +75,22 @@ class ConsoleSession:
                         await self._resize(int(message["args"]["width"]), int(message["args"]["height"]))
 
     async def _resize(self, width: int, height: int) -> None:
-        await run_blocking(self._found.id, console.resize, self._live.running.init, width, height)
+        await self._runner.driver.resize_console(self._found.id, self._live.running, width, height)
 
 
-async def read_log(file: Path) -> bytes:
+async def read_log(runner: Runner, name: str) -> bytes:
     """Return the last 128 KiB of a container's console log. The container does not need to be running.
 
     Raises:
         NodeError: The container has never run.
     """
     try:
-        return await trio.to_thread.run_sync(console.read_log, file)
+        return await runner.driver.read_console_log(name)
     except FileNotFoundError:
-        raise NodeError(f"{file.parent.name} has no console log: it never ran") from None
+        raise NodeError(f"{name} has no console log: it never ran") from None
 
 
-async def clear_log(file: Path) -> None:
+async def clear_log(runner: Runner, name: str) -> None:
     """Truncate a container's console log.
 
     Raises:
@@ -102,6 +98,6 @@ async def clear_log(file: Path) -> None:
         NodeError: The log does not exist.
     """
     try:
-        await trio.to_thread.run_sync(console.clear_log, file)
+        await runner.driver.clear_console_log(name)
     except FileNotFoundError:
-        raise NodeError(f"{file.parent.name} has no console log: it never ran") from None
+        raise NodeError(f"{name} has no console log: it never ran") from None

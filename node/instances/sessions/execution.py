@@ -19,7 +19,6 @@ from lxdnode.drivers.linux.idmap import to_host
 from lxdnode.drivers.linux.pipes import HostEnd
 from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.linux.terminal import open_terminal, resize
-from lxdnode.drivers.lxc.attach import Command, attach
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,
@@ -29,9 +28,10 @@ from lxdnode.node.http.operation_websockets import (
     receive_into,
     send_from,
 )
+from lxdnode.node.instances.driver import Command, ExecSpec
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.lxc_config import environment
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.start_settings import environment
 from lxdnode.node.operations.operations import Operation
 
 _DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -192,23 +192,17 @@ class ExecSession:
     async def _attach(self, streams: tuple[int, ...]) -> Command:
         """Start the command with the given stdin, stdout and stderr descriptors, and close them in the daemon."""
         stdin, stdout, stderr = streams
-        runtime = self._runner.runtime
         try:
             variables = await self._environment()
-            return await attach(
-                runtime.spawner,
-                runtime.directory,
-                self._found.name,
-                self._request.command,
-                (stdin, stdout, stderr),
-                init=self._running.init,
-                groups=self._running.groups,
-                configuration=self._runner.paths(self._found.name).configuration,
+            spec = ExecSpec(
+                command=self._request.command,
+                streams=(stdin, stdout, stderr),
                 environment=variables,
-                working_directory=self._request.directory or variables.get("HOME", "/"),
+                directory=self._request.directory or variables.get("HOME", "/"),
                 user=self._request.user,
                 group=self._request.group,
             )
+            return await self._runner.driver.exec(self._running, spec)
         finally:
             await close(self._threads, *set(streams))
 

@@ -20,7 +20,6 @@ from lxdnode.node.instances.lifecycle import SCHEDULED, Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Container, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.instances.running.handle import ContainerHandle
-from lxdnode.node.instances.snapshots import checkpoints
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.local_state import log_recovery_errors
@@ -122,7 +121,7 @@ class Snapshots:
         live = self._containers.runner.live(container)
         if live is None:
             raise NodeError("Unable to create a stateful snapshot. The container isn't running.")
-        checkpoints.require_criu("Unable to create a stateful snapshot.")
+        self._containers.runner.checkpoints.require("Unable to create a stateful snapshot.")
         return live
 
     @asynccontextmanager
@@ -132,7 +131,7 @@ class Snapshots:
             yield
             return
         runner, live = self._containers.runner, self._check_can_checkpoint(container)
-        async with runner.checkpoints.checkpointed(runner.runtime, container, live, stop=False):
+        async with runner.checkpoints.checkpointed(container, live, stop=False):
             yield
 
     async def rename(self, container: str, name: str, new: str, requestor: str) -> None:
@@ -200,7 +199,7 @@ class Snapshots:
             if stateful and not snapshot_db.get(self._node.store.view(), container, id).stateful:
                 raise NodeError(_NO_STATE)
             if stateful:
-                checkpoints.require_criu("Failed to restore container state.")
+                self._containers.runner.checkpoints.require("Failed to restore container state.")
             self._node.store.dry_run(lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host))
             self._snapshots_destroyed_by_restore(container, owner, id)  # For validation only.
             self._node.store.check_quorum()

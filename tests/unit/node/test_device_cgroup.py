@@ -9,7 +9,6 @@ import trio.testing
 
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import config_file
 from lxdnode.node.instances.running.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
 
@@ -19,28 +18,23 @@ RULE = "c 10:237 rwm"
 class Liblxc:
     """A fake liblxc that applies every request and loses its first response."""
 
-    layout = None
-
     def __init__(self, rules: set[str]) -> None:
         self.rules = rules
         self._is_late = True
 
-    async def set_cgroup_item(self, name: str, file: str, value: str) -> None:
-        (self.rules.add if file == "devices.allow" else self.rules.discard)(value)
+    async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:
+        (self.rules.add if allowed else self.rules.discard)(rule)
         if self._is_late:
             self._is_late = False
             raise DriverError("liblxc has not answered")
 
 
 @pytest.mark.parametrize("had", [False, True])
-async def test_change_with_lost_response_is_rolled_back(
-    monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, had: bool
-) -> None:
-    monkeypatch.setattr(config_file, "has_device_rules", lambda layout: True)
+async def test_change_with_lost_response_is_rolled_back(nursery: trio.Nursery, had: bool) -> None:
     stick = AttachedDevice({"type": "unix-char"}, [Access(RULE)])
     before, after = ({"stick": stick.entry}, {}) if had else ({}, {"stick": stick.entry})
     running: Any = SimpleNamespace(name="c1", alive=True)
-    runtime: Any = Liblxc({RULE} if had else set())
+    runtime = Liblxc({RULE} if had else set())
     permits = DeviceCgroup(running, plugged := {"stick": stick} if had else {})
     plugged["stick"] = stick
     permits.set_devices(after)

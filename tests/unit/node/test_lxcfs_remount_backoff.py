@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices.registry import LXCFS
+from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
-from lxdnode.node.instances.running.host_watch import LxcfsWatcher
 
 
 async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -22,7 +22,7 @@ async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path
     live.save_attached_devices = lambda file: save_attached_devices(file, live.attached_devices)
     spawner: Any = None
     with capture_logs() as said, trio.move_on_after(4 * 3600):
-        await LxcfsWatcher(tmp_path, {"c1": live}).run(spawner)
+        await LxcfsWatcher(tmp_path).run(spawner, {"c1": live})
     pauses = [entry["retry_in"] for entry in said if "retry_in" in entry]
     assert pauses[:4] == [4, 8, 16, 32]
     assert pauses[-1] == 3600 and len(pauses) < 20

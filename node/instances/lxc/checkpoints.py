@@ -21,9 +21,9 @@ from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.lxc import checkpoint
 from lxdnode.drivers.lxc.containers import Runtime
+from lxdnode.drivers.lxc.criu import external_mounts
 from lxdnode.drivers.lxc.criu import images as criu_images
 from lxdnode.drivers.lxc.criu.dump_args import PARENT_DIRECTORY, DumpTarget
-from lxdnode.drivers.lxc.criu.images import Pages
 from lxdnode.drivers.lxc.criu.precopy import PrecopyLimits
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
@@ -40,34 +40,43 @@ from lxdnode.node.storage.instance_volumes import Storage
 logger = structlog.get_logger(__name__)
 _LOG_LIMIT = 64 << 20
 """Maximum number of bytes kept of a CRIU log."""
-
-
-def require_criu(message: str) -> None:
-    """Raise NodeError if CRIU is not installed. The message starts with `message`."""
-    if not checkpoint.is_installed():
-        raise NodeError(f"{message} CRIU isn't installed.")
-
-
-async def predump_settings(config: Mapping[str, str]) -> PrecopyLimits | None:
-    """Return the memory pre-dump settings for a live migration, from the `migration.incremental.memory` keys.
-
-    Returns None if pre-dumps are disabled or the kernel cannot track dirty pages.
-    """
-    if not is_true(config.get("migration.incremental.memory")) or not await checkpoint.can_track_memory():
-        return None
-    goal, iterations = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
-    return PrecopyLimits(int(goal or 70), int(iterations or 10))
+_IDMAP_MISMATCH = (
+    "Cannot migrate the processes of {}: the ID map on the source server ({}) differs from the one here "
+    "({}). Copy the container with --stateless"
+)
 
 
 class Checkpoints:
-    """Creates and removes container checkpoints.
+    """Creates and removes container checkpoints. Implements `CheckpointDriver`.
 
     Methods take container IDs and raise DriverError with CRIU's output.
     """
 
-    def __init__(self, node: Node, storage: Storage) -> None:
+    def __init__(self, node: Node, storage: Storage, runtime: Runtime) -> None:
         self._node = node
         self._storage = storage
+        self._runtime = runtime
+
+    def is_available(self) -> bool:
+        """Return whether CRIU is installed."""
+        return checkpoint.is_installed()
+
+    def require(self, message: str) -> None:
+        """Raise NodeError if CRIU is not installed. The message starts with `message`."""
+        if not self.is_available():
+            raise NodeError(f"{message} CRIU isn't installed.")
+
+    async def can_predump(self, config: Mapping[str, str]) -> bool:
+        """Return whether `migration.incremental.memory` is enabled and the kernel can track dirty pages."""
+        return is_true(config.get("migration.incremental.memory")) and await checkpoint.can_track_memory()
+
+    def validate(self, id: str, what: str, state: Path) -> None:
+        """Validate a received checkpoint. It is validated again when it is restored. This call blocks."""
+        checkpoint.require_regular_files(state)  # Opening a FIFO among the files would block.
+        if differ := checkpoint.idmap_mismatch(state, expand(self._node.store.view(), id).idmap):
+            raise NodeError(_IDMAP_MISMATCH.format(what, *differ))
+        external_mounts.check_mounts(state)
+        state.chmod(0o700)
 
     def checkpoint_path(self, id: str) -> Path:
         """Return the directory for a container's checkpoint."""
@@ -105,30 +114,33 @@ class Checkpoints:
         """Delete a container's checkpoint, if it has one."""
         await fsutil.remove(self.checkpoint_path(id))
 
-    async def predump(self, runtime: Runtime, id: str, live: ContainerHandle, rounds: PrecopyLimits) -> list[Pages]:
+    async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump the memory of a running container iteratively, in preparation for `checkpointed`.
 
         Raises:
             DriverError: A pre-dump failed.
         """
+        goal, iterations = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
+        limits = PrecopyLimits(int(goal or 70), int(iterations or 10))
         await self.delete(id)
         self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent())
         try:
-            return await runtime.precopy_memory(_subject(live, self._paths(live)), self.checkpoint_path(id), rounds)
+            target = _subject(live, self._paths(live))
+            rounds = await self._runtime.precopy_memory(target, self.checkpoint_path(id), limits)
         except DriverError as error:
             await self.delete(id)
             self.clear_intent(id)
             raise DriverError(f"migration pre-dump failed\n{error}") from None
+        return [one.written for one in rounds]
 
     @asynccontextmanager
     async def checkpointed(
         self,
-        runtime: Runtime,
         id: str,
         live: ContainerHandle,
         *,
         stop: bool,
-        predumps: Sequence[Pages] = (),
+        predumps: Sequence[int] = (),
         directory: Path | None = None,
     ) -> AsyncIterator[None]:
         """Checkpoint a running container, and keep it frozen during the block.
@@ -138,7 +150,7 @@ class Checkpoints:
 
         Args:
             stop: Stop the container after the block and keep the checkpoint. The caller must then call `clear_intent`.
-            predumps: Pre-dumps returned by `predump`.
+            predumps: Page counts returned by `predump`.
             directory: Alternative directory for the checkpoint, which is then always deleted afterwards.
         """
         state, is_kept = directory or self.checkpoint_path(id), stop and directory is None
@@ -147,7 +159,7 @@ class Checkpoints:
         paths = self._paths(live)
         self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(folder=str(directory or "")))
         try:
-            async with runtime.dumped(_subject(live, paths), state, paths.logs, stop):
+            async with self._runtime.dumped(_subject(live, paths), state, paths.logs, stop):
                 yield
                 if is_kept:
                     await trio.to_thread.run_sync(_sync, state)
@@ -161,7 +173,7 @@ class Checkpoints:
                 raise DriverError(f"snapshot dump failed\n{error}") from None
             raise
         if predumps:
-            pages = [one.written for one in (*predumps, criu_images.pages(state))]
+            pages = [*predumps, criu_images.pages(state).written]
             logger.info("checkpointed container memory incrementally", container=live.running.name, pages=pages)
         if not is_kept:
             await fsutil.remove(state)

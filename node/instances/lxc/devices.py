@@ -5,8 +5,8 @@ types is in the device drivers.
 """
 
 import struct
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,12 +25,13 @@ from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.idmap import IdMap, has_map, supports_idmapped_mount
+from lxdnode.drivers.linux.idmap import has_map, supports_idmapped_mount
 from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.lxc import checkpoint, mounts, staging_mount
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import NotFound, error_message
+from lxdnode.node.instances.driver import ShiftVolumes
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices
 from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
@@ -38,13 +39,12 @@ from lxdnode.node.instances.volatile import device_keys
 from lxdnode.node.storage.instance_volumes import Storage
 
 logger = structlog.get_logger(__name__)
-ShiftVolumes = Callable[[str, Iterable[Mapping[str, str]], IdMap], AbstractAsyncContextManager[None]]
 _PROXY_RESTART_DELAY = 0.5
 """Seconds to wait before restarting a proxy process that died immediately."""
 
 
 class DeviceManager:
-    """Attaches devices to this member's containers and detaches them."""
+    """Attaches devices to this member's containers and detaches them. Implements `DeviceDriver`."""
 
     def __init__(
         self, directory: Path, storage: Storage, runtime: Runtime, nursery: trio.Nursery, shift_volumes: ShiftVolumes

@@ -1,0 +1,1 @@
+"""The liblxc implementation of the instance driver interface."""

@@ -1,0 +1,151 @@
+"""The instance driver that runs containers with liblxc. `InstanceDriver` documents the methods."""
+
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+
+import trio
+
+from lxdnode.drivers.devices.nic import start_barrier
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import cgroup
+from lxdnode.drivers.linux.blocking_io import run_blocking
+from lxdnode.drivers.lxc import attach, console
+from lxdnode.drivers.lxc.config_file import cgroup_names
+from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
+from lxdnode.drivers.lxc.forkserver.client import ForkServer
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.driver import Command, Console, ExecSpec, ShiftVolumes, StartSpec
+from lxdnode.node.instances.lxc.checkpoints import Checkpoints
+from lxdnode.node.instances.lxc.config import build_lxc_config
+from lxdnode.node.instances.lxc.devices import DeviceManager, lxc_parts
+from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.running.attached_devices import AttachedDevice
+from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
+from lxdnode.node.instances.running.instance import RunningInstance
+from lxdnode.node.instances.running.start_settings import cgroup_name
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+
+
+class LxcDriver:
+    """Implements `InstanceDriver` with liblxc and CRIU. Constructing it changes nothing on the host."""
+
+    def __init__(self, node: Node, storage: Storage) -> None:
+        self._node = node
+        self._storage = storage
+        self._runtime = Runtime(ForkServer(), cgroup.detect(), node.directory / "containers")
+        self._lxcfs = LxcfsWatcher(node.directory)
+        self.version = ""
+        self.checkpoints = Checkpoints(node, storage, self._runtime)
+        self.devices: DeviceManager
+
+    async def run(
+        self, shift_volumes: ShiftVolumes, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        self._runtime.directory.mkdir(mode=0o711, exist_ok=True)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._runtime.spawner.run)
+            self.version = await self._runtime.spawner.request("version")
+            self.devices = DeviceManager(self._node.directory, self._storage, self._runtime, nursery, shift_volumes)
+            await self._lxcfs.check()
+            task_status.started()
+
+    async def maintain(self, live: Mapping[str, ContainerHandle]) -> None:
+        await self._lxcfs.run(self._runtime.spawner, live)
+
+    async def validate(self, config: Mapping[str, str]) -> None:
+        try:
+            if lines := config.get("raw.lxc"):
+                await self._runtime.check(lines)
+        except DriverError:
+            raise NodeError("Failed to load raw.lxc") from None
+
+    async def builtin_devices(self) -> dict[str, AttachedDevice]:
+        return await self._lxcfs.mounts_for_start()
+
+    async def start(self, found: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
+        paths = self._paths(found.name)
+        configuration = build_lxc_config(
+            found,
+            paths,
+            spec.rootfs,
+            member=self._node.member,
+            idmapped=spec.idmapped,
+            limits=spec.limits,
+            parts=lxc_parts(spec.devices),
+            apparmor=spec.apparmor,
+        )
+        state = None
+        if spec.stateful:
+            state = await self.checkpoints.prepare_restore(found.id, configuration.parts, undo, spec.held)
+        async with start_barrier.serve_start_barrier(configuration):
+            try:
+                return await self._runtime.start(configuration, paths.configuration, state)
+            except trio.Cancelled:
+                if not spec.held:  # A held container is stopped when its move is finalized.
+                    # liblxc continues. The `starting` marker makes the next daemon process kill the result.
+                    undo.discard()
+                raise
+
+    async def abort_start(self, name: str) -> bool:
+        return await self._runtime.abort_start(name)
+
+    async def running_names(self) -> set[str]:
+        return set(await self._scan())
+
+    async def find(self, name: str) -> RunningInstance | None:
+        pid = (await self._scan()).get(name)
+        running = await self._runtime.open_running(name, pid, self._paths(name).stopped) if pid else None
+        return self._with_start_marker(running) if running else None
+
+    async def find_all(self) -> Mapping[str, RunningInstance]:
+        found = await self._runtime.reattach_all(lambda name: self._paths(name).stopped)
+        return {name: self._with_start_marker(running) for name, running in found.items()}
+
+    async def remove_cgroups(self, id: str, name: str) -> None:
+        names = cgroup_names(cgroup_name(name, id, self._node.member))
+        await trio.to_thread.run_sync(cgroup.remove, self._runtime.layout, names)
+
+    async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:
+        await self._runtime.set_device_rule(name, rule, allowed)
+
+    async def exec(self, running: RunningInstance, spec: ExecSpec) -> Command:
+        return await attach.attach(
+            self._runtime.spawner,
+            self._runtime.directory,
+            running.name,
+            spec.command,
+            spec.streams,
+            init=running.init,
+            groups=running.groups,
+            configuration=self._paths(running.name).configuration,
+            environment=spec.environment,
+            working_directory=spec.directory,
+            user=spec.user,
+            group=spec.group,
+        )
+
+    def attach_console(self, id: str, running: RunningInstance) -> AbstractAsyncContextManager[Console]:
+        assert isinstance(running, RunningContainer)  # This driver returned it.
+        return console.attach(self._runtime.spawner, self._runtime.directory, running, id)
+
+    async def resize_console(self, id: str, running: RunningInstance, width: int, height: int) -> None:
+        await run_blocking(id, console.resize, running.init, width, height)
+
+    async def read_console_log(self, name: str) -> bytes:
+        return await trio.to_thread.run_sync(console.read_log, self._paths(name).console)
+
+    async def clear_console_log(self, name: str) -> None:
+        await trio.to_thread.run_sync(console.clear_log, self._paths(name).console)
+
+    async def _scan(self) -> dict[str, int]:
+        return await trio.to_thread.run_sync(lambda: dict(self._runtime.scan()))
+
+    def _with_start_marker(self, running: RunningContainer) -> RunningContainer:
+        return replace(running, is_start_incomplete=self._paths(running.name).starting.exists())
+
+    def _paths(self, name: str) -> ContainerPaths:
+        return ContainerPaths(self._node.directory, name)
