@@ -211,6 +211,9 @@ class Lifecycle:
         Args:
             stateful: Restore the checkpoint of a stateful stop. Otherwise the checkpoint is discarded.
         """
+        if (live := self.runner.live(id)) is not None and not live.running.alive:
+            with trio.move_on_after(_LOCK_TIMEOUT):  # Clients already see it as stopped while its stop hooks run.
+                await live.ended.wait()
         async with self.exclusive(id, "start"):
             if not self._node.ready.is_set():
                 check_no_pending_intent(self._node.local_state, id)
@@ -462,7 +465,8 @@ class Lifecycle:
     async def exclusive(self, id: str, action: str) -> AsyncIterator[None]:
         """Lock a container for the block. Fails instead of queueing if another operation holds the lock."""
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
-            while self._node.locks.holder(id) == SCHEDULED:
+            # No client has asked for a scheduled snapshot or for the cleanup after an exit, so none expects "busy".
+            while (holder := self._node.locks.holder(id)) == SCHEDULED or (holder == "stop" and id in self._exited):
                 async with self._node.locks.hold(id, action):
                     pass
         if (holder := self._node.locks.holder(id)) is not None:
