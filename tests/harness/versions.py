@@ -22,11 +22,11 @@ class NotInThisClone(Exception):
     """The clone's history does not include the release commit."""
 
 
-def release(target: Path) -> Path:
-    """Extract the last release into `target`, which must not exist."""
-    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *_PACKAGES], capture_output=True)
+def release(target: Path, commit: str = RELEASE) -> Path:
+    """Extract a commit, by default the last release, into `target`, which must not exist."""
+    packed = subprocess.run(["git", "-C", ROOT, "archive", commit, *_PACKAGES], capture_output=True)
     if packed.returncode:
-        raise NotInThisClone(f"{RELEASE[:7]} cannot be extracted: {packed.stderr.decode().strip()}")
+        raise NotInThisClone(f"{commit[:7]} cannot be extracted: {packed.stderr.decode().strip()}")
     target.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", target], input=packed.stdout, check=True)
     return target

@@ -1,0 +1,105 @@
+"""A cluster with running containers is upgraded one member at a time."""
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness import versions
+from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
+from tests.harness.namespaces import run
+from tests.integration.conftest import host_of
+
+pytestmark = pytest.mark.slow
+
+BEFORE_MODULE_RENAMES = "a38e47c8"
+"""The containers of this commit have stop hooks and proxy processes that name modules which have since moved."""
+DEVICES = {
+    "root": {"type": "disk", "path": "/", "pool": "default"},
+    "eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"},
+    "web": {"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:80"},
+    "eth1": {"type": "nic", "nictype": "physical", "parent": "spare", "name": "eth1", "mtu": "1300"},
+}
+
+
+@pytest.fixture
+def old_cluster(directory: Path) -> Iterator[Cluster]:
+    """Three members of the old version, each with a spare interface."""
+    try:
+        source = versions.release(directory / "source", BEFORE_MODULE_RENAMES)
+    except versions.NotInThisClone as error:
+        pytest.skip(str(error))
+    cluster = Cluster(directory / "u", 3, f"lxdu{os.getpid() % 1000}", "10.101.2")
+    first, *others = cluster.members
+    for member in cluster.members:
+        member.extra["PYTHONPATH"] = str(source / "src")
+    preseed = {
+        "config": {"core.https_address": first.address, "core.trust_password": PASSWORD},
+        "cluster": {"enabled": True, "server_name": first.name},
+        "storage_pools": [{"name": "default", "driver": "dir"}],
+        "networks": [{"name": "lxdbr0", "config": {"ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}}],
+    }
+    try:
+        cluster.start()
+        first.command("init", "--preseed", stdin=json.dumps(preseed).encode())
+        for member in others:
+            cluster.join(member)
+        members = "/1.0/cluster/members?recursion=1"
+        within(15, "all members vote", lambda: all(one["database"] for one in first.get(members)))
+        for member in cluster.members:
+            run(*host_of(member).enter, "ip", "link", "add", "spare", "mtu", "1450", "type", "veth")
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+def stop_daemon(member: Daemon) -> None:
+    assert member.process is not None
+    member.signal(signal.SIGTERM)
+    member.process.wait(20)
+
+
+def page(member: Daemon) -> str:
+    """Fetch a page from a member's container through its proxy device."""
+    return run(*host_of(member).enter, "busybox", "wget", "-qO-", "http://127.0.0.1:8080/hostname", check=False).strip()
+
+
+def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster, image: bytes, directory: Path) -> None:
+    first = old_cluster[1]
+    source = {"type": "image", "fingerprint": first.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]}
+    names = {member: f"on-{member.name}" for member in old_cluster.members}
+    for member, name in names.items():
+        first.post(f"/1.0/instances?target={member.name}", {"name": name, "source": source, "devices": DEVICES})
+        first.lxc("start", name)
+        first.lxc("exec", name, "--", "sh", "-c", "hostname > /root/hostname; httpd -h /root")
+    pids = {name: first.get(f"/1.0/instances/{name}/state")["pid"] for name in names.values()}
+
+    for member in old_cluster.members:
+        stop_daemon(member)
+        assert page(member) == names[member]
+        member.extra["PYTHONPATH"] = str(versions.ROOT / "src")
+        member.start().wait_ready(30)
+        for through in old_cluster.members:
+            within(20, "all containers answer", lambda through=through: running_pids(through) == pids)
+            assert through.lxc("exec", names[member], "--", "hostname").stdout.decode().strip() == names[member]
+        assert page(member) == names[member]
+
+    # A package upgrade replaces the files that the stop hooks of the old containers import.
+    (directory / "source/src").rename(directory / "source/replaced")
+    (directory / "source/src").symlink_to(versions.ROOT / "src")
+    stop_daemon(first)
+    os.kill(pids[names[first]], signal.SIGKILL)
+    link = [*host_of(first).enter, "ip", "link", "show", "spare"]
+    within(10, "the hook has returned the interface", lambda: "mtu 1450" in run(*link, check=False))
+
+    second = old_cluster[2]
+    second.lxc("restart", "--force", names[second])
+    second.lxc("exec", names[second], "--", "httpd", "-h", "/root")
+    assert page(second) == names[second]
+
+
+def running_pids(member: Daemon) -> dict[str, int]:
+    return {one["name"]: (one["state"] or {}).get("pid", 0) for one in member.get("/1.0/instances?recursion=2")}
