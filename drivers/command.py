@@ -16,13 +16,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
+from typing import Self, TypeVar
 
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.process import Process, pids, read_strings, start_time
-from lxdnode.drivers.stderr_capture import StderrCapture
 
 T = TypeVar("T")
 _BUSY_TIMEOUT = 10.0
@@ -34,6 +33,10 @@ _OWNER_VARIABLE = "LXD_NODE_WAITS"
 """Environment variable that holds the PID and start time of the daemon that started a command."""
 _KILL_TIMEOUT_MS = 5000
 """Milliseconds to wait for a killed orphan to exit. It may be in a long system call."""
+_KEEP_BYTES = 64 << 10
+"""Bytes kept from the start of the output, and again from its end."""
+_PIPE_CAPACITY = 1 << 20
+"""Maximum capacity of a pipe in bytes."""
 
 
 async def run(
@@ -245,3 +248,37 @@ def _daemon_of(pid: int) -> tuple[int, int] | None:
             daemon, _, started = value.decode().partition(".")
             return int(daemon), int(started)
     return None
+
+
+class StderrCapture:
+    """Context manager that captures what a subprocess writes to the pipe `descriptor`, in bounded memory.
+
+    A malicious archive or remote server can make a command print without limit. A size-limited file would not work,
+    because tar fails when it cannot write a warning.
+    """
+
+    def __enter__(self) -> Self:
+        self._reading, self.descriptor = os.pipe()
+        os.set_blocking(self._reading, False)
+        self._kept, self._scope = bytearray(), trio.CancelScope()
+        trio.lowlevel.spawn_system_task(self._drain)  # No nursery, because the `with` block may be in a generator.
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._scope.cancel()
+        trio.lowlevel.notify_closing(self._reading)
+        os.close(self._reading)
+        os.close(self.descriptor)
+
+    def output(self) -> bytes:
+        """Return the output captured so far. The middle of long output is dropped."""
+        with suppress(BlockingIOError):
+            self._kept += os.read(self._reading, _PIPE_CAPACITY)
+        del self._kept[_KEEP_BYTES:-_KEEP_BYTES]
+        return bytes(self._kept)
+
+    async def _drain(self) -> None:
+        with self._scope:
+            while not self._scope.cancel_called:  # After cancellation, the descriptor number may have been reused.
+                self.output()
+                await trio.lowlevel.wait_readable(self._reading)

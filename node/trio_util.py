@@ -1,4 +1,4 @@
-"""trio helpers for racing tasks and unwrapping exception groups."""
+"""trio helpers for racing tasks, unwrapping exception groups and wrapping streams."""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -35,3 +35,19 @@ async def run_until(function: Callable[[], Awaitable[T]], *ends: Callable[[], Aw
             results.append(await function())
             nursery.cancel_scope.cancel()
     return results[0] if results else None
+
+
+class StreamWrapper(trio.abc.Stream):
+    """Stream that delegates sending and closing to another stream. Subclasses implement `receive_some`."""
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self._stream = stream
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self._stream.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._stream.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()

@@ -8,7 +8,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import route
 from lxdnode.node.errors import Forbidden, Invalid
-from lxdnode.node.instances.moves.receiving import HandoverRequest
+from lxdnode.node.instances.moves.manager import HandoverRequest
 
 
 @route("POST", "/internal/containers/<id>/receive", long=True, body=HandoverRequest)

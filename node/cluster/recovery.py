@@ -13,9 +13,8 @@ import msgspec
 import trio
 
 from lxdnode.node.certificates.records import CERTIFICATES
-from lxdnode.node.cluster import restore_cleanup
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import CONTAINERS
@@ -286,7 +285,7 @@ class Recovery:
         for id, other in present.all(MEMBERS):
             if other.number != node.member:
                 tx.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))
-        restore_cleanup.drop_in_progress(tx, node.member)
+        drop_in_progress(tx, node.member)
         member_db.activate_key(tx, node.member, node.client_keypair)
         if member_db.is_clustered(tx) and (member_db.cluster_keypair(tx) is None or member_db.is_clustered(present)):
             member_db.set_cluster_keypair(

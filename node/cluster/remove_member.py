@@ -1,20 +1,27 @@
 """Remove a member, or a server whose join is incomplete, from the cluster. A failed removal is rolled back."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import msgspec
 import structlog
 import trio
 
-from lxdnode.node.cluster import removed_member_cleanup
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.records import IMAGES
+from lxdnode.node.instances import db as container_db
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES
+from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft.node import RaftNode
@@ -27,6 +34,9 @@ LEAVE_TIMEOUT = 30.0
 _REMOVALS = "removals"
 _ROLLBACK_RETRY_INTERVAL = 5.0
 """Seconds between attempts to roll back a failed removal."""
+TxFunction = Callable[[Tx], None]
+_POLL_INTERVAL = 10.0
+"""Seconds between checks for records of removed members. Checking on every change would add work to every write."""
 
 
 class _RemovalIntent(msgspec.Struct):
@@ -149,7 +159,7 @@ class MemberRemovals:
             await node.store.transact(
                 partial(rule, with_all=False), requestor=requestor, request="remove member", waits=True
             )
-            await removed_member_cleanup.delete_member_records(node, self._resources, leaving.number)
+            await delete_member_records(node, self._resources, leaving.number)
         else:
             self._resources.containers.give_up(before)
 
@@ -171,7 +181,7 @@ class MemberRemovals:
         """Roll back unfinished removals begun on this member, and clean up after removed members, until cancelled."""
         await self._roll_back_all(raft)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(removed_member_cleanup.run, self._node, self._resources, raft)
+            nursery.start_soon(_clean_up_removed_members, self._node, self._resources, raft)
             while True:
                 await self._rollback_failed.wait()
                 await trio.sleep(_ROLLBACK_RETRY_INTERVAL)
@@ -231,3 +241,76 @@ class MemberRemovals:
                     await anext(changes)
                 return
         raise Unavailable(f"{message} within {LEAVE_TIMEOUT:g} s; try again")
+
+
+async def _clean_up_removed_members(node: Node, resources: ResourceManagers, raft: RaftNode) -> None:
+    """On the leader, delete leftover records of removed members, until cancelled.
+
+    The member that began the removal may never come back to finish it.
+    """
+    while True:
+        await raft.wait_until_leader()
+        for number in _members_with_resource_state(node.store.view()):
+            await delete_member_records(node, resources, number)
+        await trio.sleep(_POLL_INTERVAL)
+
+
+def _members_with_resource_state(view: View) -> list[int]:
+    """Return the IDs of the members that have pool or network state. That is deleted last, and is cheap to scan."""
+    definitions = (*view.all(POOLS), *view.all(NETWORKS))
+    return sorted({int(number) for _id, definition in definitions for number in definition.parts})
+
+
+async def delete_member_records(node: Node, resources: ResourceManagers, number: int) -> None:
+    """Delete the remaining records of a member if it was removed.
+
+    A failure is only logged, as its access is revoked.
+    """
+    before = node.store.view()
+    member = before.get(MEMBERS, str(number))
+    if member is None or member.phase != "removed":
+        return
+    rest: list[TxFunction] = [partial(manager.remove_member, number=number) for manager in resources]
+    try:
+        for rule in [
+            *_container_deletions(before, number),
+            *_volume_deletions(before, number),
+            *_image_deletions(before, number),
+            *rest,
+        ]:
+            await node.store.transact_until_committed(
+                rule, requestor=f"member:{node.member}", request=f"delete records of member {member.name}"
+            )
+    except NodeError as error:
+        logger.error("failed to delete the records of a removed member", member=member.name, error=str(error))
+    resources.containers.give_up(before)
+
+
+def _container_deletions(view: View, number: int) -> Iterator[TxFunction]:
+    def unless_taken_over(id: str, rule: TxFunction, tx: Tx) -> None:
+        if (found := tx.get(CONTAINERS, id)) and found.member == number:
+            rule(tx)
+
+    for id in (id for id, container in view.all(CONTAINERS) if container.member == number):
+        for rule in snapshot_db.batched_deletions(view, id, partial(container_db.delete_records, id=id)):
+            yield partial(unless_taken_over, id, rule)
+
+
+def _image_deletions(view: View, number: int) -> Iterator[TxFunction]:
+    for fingerprint, _image in view.all(IMAGES):
+        if number in image_db.member_ids(view, fingerprint):
+            yield partial(image_db.drop_removed_member, fingerprint=fingerprint, member=number)
+
+
+def _volume_deletions(view: View, number: int) -> Iterator[TxFunction]:
+    def unless_taken_over(pool: str, id: str, snapshots: list[str], tx: Tx) -> None:
+        if (found := tx.get(VOLUMES, id, pool)) and found.member == number:
+            for snapshot in snapshots:
+                tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
+            if not tx.raw_records(VOLUME_SNAPSHOTS.name, id):
+                volumes_db.delete_records(tx, pool, id)
+
+    for pool, _record in view.all(POOLS):
+        for id in (id for id, volume in view.all(VOLUMES, pool) if volume.member == number):
+            for snapshots in in_batches(view.raw_records(VOLUME_SNAPSHOTS.name, id)) or [[]]:
+                yield partial(unless_taken_over, pool, id, snapshots)

@@ -14,9 +14,9 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http.connection import Exchange, HttpResponse, read_response
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.http.proxies import Proxies
-from lxdnode.node.stream_wrapper import StreamWrapper
 from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
 from lxdnode.node.tls.stream import RecordLimitedStream
+from lxdnode.node.trio_util import StreamWrapper
 
 _CONNECT_TIMEOUT = 10.0
 _READ_TIMEOUT = 60.0

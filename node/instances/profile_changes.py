@@ -16,8 +16,7 @@ from lxdnode.node.instances import db
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
-from lxdnode.node.instances.running.live_update import LiveUpdate
-from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.runner import LiveUpdate, Runner
 from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.reconcile.loop import Reconciler

@@ -18,11 +18,10 @@ from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
-from lxdnode.node.stream_wrapper import StreamWrapper
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
 from lxdnode.node.tls.fingerprint import fingerprint_of
 from lxdnode.node.tls.stream import TLSStream
-from lxdnode.node.trio_util import run_until, unwrap_exception_groups
+from lxdnode.node.trio_util import StreamWrapper, run_until, unwrap_exception_groups
 from lxdnode.raft.consensus.membership import is_removed
 
 RAFT_PROTOCOL = "lxd-node-raft/1"

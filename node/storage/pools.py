@@ -1,6 +1,7 @@
 """Create, mount and delete storage pools on this member, and look up their drivers.
 
-Also maintains the symlinks from the state directory to container volumes.
+Also maintains the symlinks from the state directory to container volumes, and has the rename and resize helpers
+that all kinds of volumes share.
 """
 
 from collections.abc import Iterable
@@ -9,13 +10,16 @@ from pathlib import Path
 
 import structlog
 
+from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import block
 from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
 from lxdnode.node.state import Node
-from lxdnode.node.storage.records import NOUN, POOLS, Pool
+from lxdnode.node.storage.records import NOUN, POOLS, Pool, Volume, to_driver_volume
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
@@ -128,3 +132,28 @@ class Pools(ResourceReconciler[Pool]):
     def unlink(self, name: str) -> None:
         """Remove a container's symlink `containers/NAME` from the state directory, if it exists."""
         (self._node.directory / CONTAINERS / name).unlink(missing_ok=True)
+
+
+async def recover_volume_rename(driver: Driver, right: HostVolume, wrong: HostVolume) -> None:
+    """Complete or revert an interrupted volume rename.
+
+    Does nothing if both names exist: the other one is then a different volume.
+
+    Args:
+        right: The volume under the name it should have.
+        wrong: The volume under the name it may still have.
+    """
+    if not await driver.has_volume(right) and await driver.has_volume(wrong):
+        await driver.rename_volume(wrong, right.name)
+
+
+async def apply_size(driver: Driver, volume: Volume) -> None:
+    """Grow a block volume to its configured size, or set a file system volume's quota if the pool supports it.
+
+    Raises:
+        DriverError: The size could not be applied.
+    """
+    if volume.is_block:
+        await block.grow(driver.path(to_driver_volume(volume)), block.size_of(volume.config))
+    elif driver.capabilities.quotas:
+        await driver.set_quota(to_driver_volume(volume), parse_size(volume.config.get("size", "")))

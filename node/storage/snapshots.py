@@ -9,8 +9,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
-from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.rename_recovery import recover_volume_rename
+from lxdnode.node.storage.pools import Pools, recover_volume_rename
 
 SNAPSHOTS = "snapshots"
 

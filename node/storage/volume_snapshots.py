@@ -22,7 +22,7 @@ from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.local_state import LocalState, log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
-from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.pools import Pools, apply_size
 from lxdnode.node.storage.records import (
     POOLS,
     VOLUME_SNAPSHOTS,
@@ -31,7 +31,6 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
-from lxdnode.node.storage.volume_size import apply_size
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode
 

@@ -16,10 +16,8 @@ from lxdnode.node.members.db import find_member
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
-from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, name_index, to_driver_volume
-from lxdnode.node.storage.rename_recovery import recover_volume_rename
-from lxdnode.node.storage.volume_size import apply_size
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.store.tables import Tx
 

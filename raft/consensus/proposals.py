@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from lxdnode.raft.consensus import membership
-from lxdnode.raft.consensus.halt_reasons import HaltReasons
+from lxdnode.raft.consensus.election import Election
 from lxdnode.raft.consensus.pysyncobj_adapter import MAX_INFLIGHT_BYTES, Consensus, Message
 from lxdnode.raft.errors import DiskFull, MembershipRefused, NotProposed, OutcomeUnknown, Outdated, Superseded, TooLarge
 from lxdnode.raft.fsm.state import State, apply
@@ -35,6 +35,33 @@ MIN_FREE_BYTES = 1024 * 1024
 The reserve detects a full disk before the transaction is proposed, and leaves space for deletions.
 """
 _ENTRY_BYTES = ENTRY_LIMIT - TRANSACTION_LIMIT // 8  # Leaves space for framing.
+
+
+class HaltReasons:
+    """Flags that record why this member has stopped accepting writes.
+
+    Attributes:
+        removed: Other members reported that this member was removed from the cluster.
+        needs_level: A committed entry requires this newer schema version. The log is kept, but nothing more is applied.
+        superseded: A cluster recovery started a new epoch without this member (raft/DESIGN.md, "Recovery").
+    """
+
+    def __init__(self, election: Election) -> None:
+        self._election = election
+        self.removed = False
+        self.needs_level: int | None = None
+        self.superseded = False
+        self.is_halted = False
+        """Whether this member must reject writes even if it has quorum."""
+
+    def mark_removed(self) -> None:
+        self.removed = self._election.barred = True
+
+    def mark_outdated(self, level: int) -> None:
+        self.needs_level, self.is_halted, self._election.barred = level, True, True
+
+    def mark_superseded(self) -> None:
+        self.superseded = self.is_halted = self._election.barred = True
 
 
 @dataclass(frozen=True, slots=True)

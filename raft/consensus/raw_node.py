@@ -10,11 +10,10 @@ from collections import deque
 from collections.abc import Callable, Collection
 
 from lxdnode.raft.consensus.election import Election
-from lxdnode.raft.consensus.halt_reasons import HaltReasons
 from lxdnode.raft.consensus.install_snapshot import SnapshotReceiver
 from lxdnode.raft.consensus.liveness import Liveness
 from lxdnode.raft.consensus.message_checks import MessageChecker
-from lxdnode.raft.consensus.proposals import Full, Proposals, Unreachable
+from lxdnode.raft.consensus.proposals import Full, HaltReasons, Proposals, Unreachable
 from lxdnode.raft.consensus.pysyncobj_adapter import Consensus, Message
 from lxdnode.raft.consensus.reads import ReadBarriers
 from lxdnode.raft.fsm.state import State, apply

@@ -19,7 +19,7 @@ from pyroute2 import IPRoute, NetlinkError
 from lxdnode.drivers.command import run
 from lxdnode.drivers.device_parts import PHYSICAL_NIC_KIND, Nic, OriginalSettings
 from lxdnode.drivers.devices.device import DeviceContext
-from lxdnode.drivers.devices.nic import physical, physical_recovery
+from lxdnode.drivers.devices.nic import physical
 from lxdnode.drivers.errors import DriverError, format_os_error
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.linux.netlink import FULL_DUMP_MASK, Interface, KernelSocket, network_namespace
@@ -325,9 +325,9 @@ def _guess_on_host(nic: Nic) -> Nic:
     try:
         with _netlink() as ipr:
             for link in list(ipr.get_links(ext_mask=FULL_DUMP_MASK)):
-                if physical_recovery.is_original(link, nic):
+                if physical.is_original(link, nic):
                     nic = msgspec.structs.replace(nic, token=physical.token(socket.if_indextoname(link["index"])))
-                elif nic.identity and physical_recovery.is_impostor(link, nic):
+                elif nic.identity and physical.is_impostor(link, nic):
                     ipr.link("del", index=link["index"])
     except NetlinkError as error:
         raise DriverError(
@@ -345,7 +345,7 @@ def _guess_inside(nic: Nic, namespace: str) -> Nic:
     with open("/proc/thread-self/ns/net") as home, _netlink_in(namespace) as inside:
         host = inside.get_netnsid(fd=home.fileno())["nsid"]
         joined = (link for link in inside.get_links(ext_mask=FULL_DUMP_MASK) if _is_linked_to_netns(link, host))
-        found = [link["index"] for link in joined if physical_recovery.identity(link) == nic.identity]
+        found = [link["index"] for link in joined if physical.identity(link) == nic.identity]
         if len(found) > 1:
             raise DriverError(
                 f"Cannot move interface {nic.link} back to the host: the container has an indistinguishable interface"
@@ -372,7 +372,7 @@ def save_physical(plug: DeviceContext, nic: Nic, *, is_card: bool) -> Nic:
         if is_card
         else OriginalSettings(link.get_attr("IFLA_ADDRESS"), link.get_attr("IFLA_MTU"), link["state"] == "up")
     )
-    nic = msgspec.structs.replace(nic, identity=physical_recovery.identity(link), before=before)
+    nic = msgspec.structs.replace(nic, identity=physical.identity(link), before=before)
     return physical.prepare(nic, plug.state_path(PHYSICAL_NIC_KIND, nic.link))
 
 

@@ -5,12 +5,14 @@ works without the daemon. All functions block.
 """
 
 import os
+import re
 import secrets
 import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -20,6 +22,8 @@ from lxdnode.drivers.linux import mount_api, netlink
 from lxdnode.drivers.linux.netlink import network_namespace
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_TEMPORARY_NAME = re.compile(r"phys[0-9A-Za-z]{6}")
+"""Temporary name that liblxc gives an interface while moving it. It remains if the original name is taken."""
 
 
 def prepare(nic: Nic, state_file: Path) -> Nic:
@@ -137,6 +141,55 @@ def _move_all_to_host(directory: Path, namespace: str) -> None:
             nic = msgspec.json.decode(state_file.read_bytes(), type=Nic)
             move_to_host(nic, namespace)
             restore(nic)
+
+
+def identity(link: Any) -> str:
+    """Return a name-independent fingerprint of an interface that container root cannot easily forge.
+
+    This recognizes NICs without a token after liblxc moved them: wireless NICs, and those of containers started by an
+    earlier release. `link` is a pyroute2 link message.
+    """
+    # Some virtual functions have no permanent address, but do have a bus address.
+    place = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
+    return f"{_kind(link)} {place} {link.get_attr('IFLA_LINK')}"
+
+
+def is_original(link: Any, nic: Nic) -> bool:
+    """Return whether a host interface is certainly the NIC's original one. Only hardware has a permanent address."""
+    return identity(link) == nic.identity and (
+        _has_original_name(link, nic) or link.get_attr("IFLA_PERM_ADDRESS") is not None
+    )
+
+
+def is_impostor(link: Any, nic: Nic) -> bool:
+    """Return whether a host interface is an impostor that liblxc moved back instead of the physical NIC.
+
+    liblxc moves back whichever interface has the original index and gives it the original name. One of a different kind
+    is an impostor, unless that kind cannot leave its network namespace.
+    """
+    kind = _kind(link)
+    return (
+        _has_original_name(link, nic)
+        and kind not in (None, "bridge", "bond")
+        and not nic.identity.startswith(f"{kind} ")
+    )
+
+
+def _has_original_name(link: Any, nic: Nic) -> bool:
+    """Return whether an interface has the NIC's original name, or liblxc tried to give it that name.
+
+    Container root may have added the name as an alternative name to this or another returning interface. The index
+    alone is not enough, because indexes are reused after a reboot.
+    """
+    name, further = link.get_attr("IFLA_IFNAME"), link.get_attr("IFLA_PROP_LIST")
+    if link["index"] == nic.number and _TEMPORARY_NAME.fullmatch(str(name)):
+        return True
+    return nic.link in (name, *(further.get_attrs("IFLA_ALT_IFNAME") if further else ()))
+
+
+def _kind(link: Any) -> Any:
+    """Return an interface's kind, such as `veth`, or None for hardware."""
+    return link.get_attr("IFLA_LINKINFO") and link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_KIND")
 
 
 if __name__ == "__main__":

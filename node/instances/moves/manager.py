@@ -1,36 +1,90 @@
-"""Source side of container moves to another cluster member or another storage pool.
+"""Move containers to another cluster member or another storage pool.
 
-In a live move, the container stays frozen until the database records which member owns it.
+The target fetches the data unless it is on a shared pool, restores the processes of a live move, and then commits the
+transaction that makes it the owner. In a live move, the container stays frozen until that outcome is known.
+
+A member deletes its copy of the data only when the container's record shows that the container is on another member or
+pool. This makes an interrupted move safe.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
+from typing import Literal, TypeVar
+from urllib.parse import quote
 
 import msgspec
+import structlog
+import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import tar_transfer
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
-from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
+from lxdnode.node.instances import name_reservations
+from lxdnode.node.instances.backups.files import remove as remove_backups
+from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused, check_no_pending_shift
+from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.moves.live_cutover import check_not_frozen, checkpoint_failure, live_cutover
-from lxdnode.node.instances.moves.receiving import HandoverRequest, MoveReceiver
-from lxdnode.node.instances.records import BACKUPS, Container, expand
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Container, Expanded, expand
+from lxdnode.node.instances.root_volume import root_size
 from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.state import Node
+from lxdnode.node.storage.import_checks import trust_checkpoint
+from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
+from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
+logger = structlog.get_logger(__name__)
+_CLEANUP_TIMEOUT = 30.0
+"""Seconds to wait for the cleanup of an earlier move whose volume has the same name."""
+T = TypeVar("T")
+_RETRY_INTERVAL = 2.0
+"""Seconds between attempts to determine the outcome of a move while there is no quorum."""
 
-class Moves(MoveReceiver):
-    """Moves containers from this member to another member or pool, and serves their data to the target.
 
-    The target side is inherited from `MoveReceiver`, and finalization from `MoveFinalizer`.
+class HandoverRequest(msgspec.Struct):
+    """Request from the source member of a move, asking the target to fetch a container and take it over.
+
+    Attributes:
+        live: This is a live move, and the data includes a CRIU checkpoint.
+        ahead: This is a pre-copy pass. The container keeps running and more data follows.
     """
+
+    member: int
+    name: str
+    operation: str
+    live: bool = False
+    ahead: bool = False
+
+
+class Moves:
+    """The source and target sides of this member's container moves.
+
+    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+        self._node = node
+        self._storage = storage
+        self._containers = containers
+        self._root_volumes = containers.root_volumes
+        self._nursery: trio.Nursery
+        self._first_pass_received: dict[str, str] = {}
+        """Maps container ID to the move operation whose first pass this daemon process received."""
+
+    # Source side
 
     async def send(
         self, id: str, target: int, name: str, operation: str, requestor: str, *, live_migration: bool = False
@@ -210,3 +264,335 @@ class Moves(MoveReceiver):
                     raise
             else:
                 await self._finalize_or_defer(id)
+
+    # Target side
+
+    async def take_from_offline_member(self, id: str, name: str, operation: str, requestor: str) -> None:
+        """Take over a container on a shared pool from a member that is offline.
+
+        Raises:
+            DriverError: The other host still has the volumes in use.
+        """
+        await self._node.wait_until_ready()
+        handover = HandoverRequest(self._get(id).member, self._get(id).name, operation)
+        begin = partial(move_db.begin, id=id, name=name, operation=operation, is_abandoned=True)
+        self._node.store.dry_run(begin)
+        async with self._shared_move_intent(id, "take"):
+            await self._transact(requestor, begin)
+            await self._take_shared(id, handover)
+        await self._rename(id, name, requestor)
+
+    async def receive(self, id: str, request: HandoverRequest) -> None:
+        """Fetch a container's data from the source member of a move, and take ownership of the container."""
+        await self._node.wait_until_ready()
+        await self._node.store.barrier()
+        if self.is_shared(id):
+            async with self._shared_move_intent(id, "receive"):
+                await self._take_shared(id, msgspec.structs.replace(request, name=self._get(id).name))
+            await self._rename(id, request.name, f"member:{request.member}")
+        else:
+            await self._receive(id, request)
+
+    @asynccontextmanager
+    async def _shared_move_intent(self, id: str, side: Literal["receive", "take"]) -> AsyncIterator[None]:
+        """Keep a move intent record while the block takes over a container on a shared pool."""
+        async with self._node.locks.hold(id, "move"), Rollback() as undo:
+            container = self._get(id)
+            self._node.local_state.put(
+                MOVES, id, MoveIntent(side, container.pool, container.name, self._root_volumes.snapshot_names(id))
+            )
+            undo.add("finalize the move", self._finalize_in_background, id)
+            yield
+        self._clear_intent(id)
+        self._containers.runner.maas.schedule_sync(expand(self._node.store.view(), id))
+
+    async def _take_shared(self, id: str, request: HandoverRequest) -> None:
+        self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
+        await self._root_volumes.acquire_shared(self._get(id), self._root_volumes.snapshot_names(id))
+        with trio.CancelScope(shield=True):
+            await self._commit_move(id, request)
+
+    async def _rename(self, id: str, name: str, requestor: str) -> None:
+        if name != self._get(id).name:
+            await self._containers.rename(id, name, requestor)
+
+    async def _receive(self, id: str, request: HandoverRequest) -> None:
+        async with self._node.locks.hold(id, "move"), Rollback() as undo:
+            found = expand(self._node.store.view(), id)
+            if found.container.phase != "moving" or found.container.operation != request.operation:
+                raise NodeError(f"The move of container '{found.name}' was aborted")
+            undo.add("finalize the move", self._finalize_in_background, id)
+            await self._fetch_pass(found, request)
+            if request.ahead:
+                self._finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
+                return
+            await self._commit_and_resume(found, request)
+        self._clear_intent(id)
+        self._containers.runner.maas.schedule_sync(found)
+
+    async def _fetch_pass(self, found: Expanded, request: HandoverRequest) -> None:
+        """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""
+        id, container, intent = found.id, found.container, self._node.local_state.get(MOVES, found.id, MoveIntent)
+        if intent is not None and intent.operation == request.operation:
+            self._check_not_restarted(id, request)
+            async with self._storage.mounted(container.pool, request.name) as volume:
+                await self._synchronize(volume, id, request)
+            return
+        if intent is not None:  # Left by an earlier move that failed.
+            await self._remove(id, intent)
+            self._clear_intent(id)
+        pool, snapshots = container.pool, self._root_volumes.snapshot_names(id)
+        await self._check_can_receive(id, request, pool, snapshots)
+        check_name_unused(self._node.local_state, id, pool, request.name)
+        self._node.local_state.put(
+            MOVES, id, MoveIntent("receive", pool, request.name, snapshots, operation=request.operation)
+        )
+        await self._fetch(id, request, pool, snapshots)
+        await self._root_volumes.set_quota(msgspec.structs.replace(container, name=request.name), root_size(found))
+        self._first_pass_received[id] = request.operation
+
+    async def _commit_and_resume(self, found: Expanded, request: HandoverRequest) -> None:
+        """Commit the move of a container whose data has arrived, and resume its processes if the move is live."""
+        id, runner = found.id, self._containers.runner
+        await self._root_volumes.sync_to_disk(found.container.pool, request.name, self._root_volumes.snapshot_names(id))
+        if request.live:
+            await runner.start(id, event="", stateful=True, held=True)
+        with trio.CancelScope(shield=True):
+            await self._commit_move(id, request)
+            if request.live:
+                await runner.resume_after_move(id)
+
+    async def _check_can_receive(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
+        with trio.move_on_after(_CLEANUP_TIMEOUT):  # A move of a container with this name may just have been aborted.
+            for other, left in list(self._node.local_state.all(MOVES, MoveIntent)):
+                if (left.pool, left.name) == (pool, request.name) and other != id:
+                    await self._try_finalize(other)
+        await self._check_no_orphans(pool, request.name, snapshots)
+        if request.live:
+            self._containers.runner.checkpoints.require("Unable to perform container live migration.")
+        self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
+
+    def _check_not_restarted(self, id: str, request: HandoverRequest) -> None:
+        """Raise NodeError if the first pass of a move was received by a previous daemon process.
+
+        A power loss may have discarded data of that pass that was not yet on disk.
+        """
+        if self._first_pass_received.get(id) != request.operation:
+            raise NodeError(
+                f"The target member restarted while container '{request.name}' was being moved. Retry the move"
+            )
+
+    def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
+        host = self._containers.host
+        move_db.complete(tx, id, request.name, request.operation, host, live=request.live)
+
+    async def _commit_move(self, id: str, request: HandoverRequest) -> None:
+        try:
+            await self._transact(f"member:{request.member}", lambda tx: self._complete(tx, id, request))
+        except Unavailable:
+            raise  # The transaction may have committed anyway. `_finalize` finds out.
+        except NodeError:
+            await self._containers.runner.kill_by_name(request.name)  # The processes resume on the source.
+            raise
+
+    async def _check_no_orphans(self, pool: str, name: str, snapshots: list[str]) -> None:
+        driver, volume = self._storage.driver(pool), Volume(Kind.CONTAINER, name)
+        if await driver.has_volume(volume):
+            raise NodeError(
+                f"Cannot move container {name}: an orphaned volume with that name exists. Move "
+                f"{driver.location(volume)} away"
+            )
+        for snapshot in snapshots:
+            await self._storage.snapshots.check_no_orphan(pool, name, snapshot)
+
+    async def _fill(self, path: Path, id: str, member: int, snapshot: str = "") -> None:
+        url = f"/internal/containers/{id}/volume?snapshot={quote(snapshot, safe='')}"
+        async with self._node.peers.exchange(member, "GET", url) as exchange:
+            if exchange.status != 200:
+                raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
+            await tar_transfer.receive(exchange.chunks(), path)
+
+    async def _synchronize(self, volume: Path, id: str, request: HandoverRequest) -> None:
+        await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
+
+    async def _fetch(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
+        fill = partial(self._fill, id=id, member=request.member)
+        storage, size = self._storage, root_size(expand(self._node.store.view(), id))
+        has_streams = (
+            storage.streams.supports_move(pool) and not request.live
+        )  # A live move needs further rsync passes.
+        if has_streams and await self._fetch_streams(id, request, pool, snapshots, size):
+            return
+        whole = partial(self._synchronize, id=id, request=request) if request.live else fill
+        await storage.fill_container(pool, request.name, whole, size, trust_checkpoint)
+        for snapshot in snapshots:
+            one = partial(fill, snapshot=snapshot)
+            await storage.snapshots.fill(pool, request.name, snapshot, one, size, trust_checkpoint)
+
+    async def _fetch_streams(
+        self, id: str, request: HandoverRequest, pool: str, snapshots: list[str], size: str
+    ) -> bool:
+        """Fetch a container as optimized send streams. Return False if the source's version does not support them."""
+        cargo = TransferSpec(id, pool, request.name, snapshots)
+        if last := self._storage.streams.move_cache.last_move(pool, id):
+            try:
+                return await self._fetch_since(last, request.member, cargo, size)
+            # The failure discarded the cached parent, which may have filled the pool or been damaged.
+            except DriverError as error:
+                logger.warning(
+                    "incremental transfer failed, fetching the whole container",
+                    container=request.name,
+                    error=str(error),
+                )
+        return await self._fetch_since("", request.member, cargo, size)
+
+    async def _fetch_since(self, last: str, member: int, cargo: TransferSpec, size: str) -> bool:
+        cargo = replace(cargo, move=uuid.uuid4().hex, last=last)
+        url = f"/internal/containers/{cargo.id}/volumes?move={cargo.move}&last={last}&nested=1"
+        async with self._node.peers.exchange(member, "GET", url) as exchange:
+            if exchange.status == 404:
+                return False
+            if exchange.status != 200:
+                raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
+            await self._storage.receive_from_member(cargo, exchange.chunks(), size)
+        return True
+
+    # Finalization and rollback, by the outcome in the database
+
+    async def recover(self, nursery: trio.Nursery) -> None:
+        """Finalize moves that a daemon crash interrupted. Undecided moves are retried in `nursery`."""
+        self._nursery = nursery
+        for id, _ in list(self._node.local_state.all(MOVES, MoveIntent)):
+            if not await self._try_finalize(id):
+                nursery.start_soon(self._finalize_with_retries, id)
+
+    def _finalize_in_background(self, id: str) -> None:
+        self._nursery.start_soon(self._finalize_with_retries, id)
+
+    async def _finalize_with_retries(self, id: str) -> None:
+        while True:
+            if await self._try_finalize(id):
+                return
+            await trio.sleep(_RETRY_INTERVAL)
+
+    async def _try_finalize(self, id: str) -> bool:
+        """Try to finalize a move. Return False if there is no quorum or the other member has not finished yet."""
+        with log_recovery_errors(move=id):
+            try:
+                await self._node.store.barrier()
+                async with self._node.locks.hold(id, "move"):
+                    await self._finalize(id)
+            except Unavailable:
+                return False
+        return True
+
+    async def _finalize(self, id: str) -> bool:
+        """Roll back a move, or delete the local data if the container is now on another member or pool.
+
+        The target keeps the data it received until the move has ended, because its final transaction may still commit.
+
+        Returns:
+            True if the container stays here, and in its original pool.
+        """
+        intent = self._node.local_state.get(MOVES, id, MoveIntent)
+        if intent is None:
+            return True
+        member = self._node.member
+        if intent.side in ("receive", "take"):
+            container = self._node.store.view().get(CONTAINERS, id)
+            # Even if it is not moving: that transaction may still commit.
+            if intent.side == "take" and container is not None:
+                await self._roll_back(id, container.member)
+                container = self._node.store.view().get(CONTAINERS, id)
+            if container is not None and container.phase == "moving":
+                raise Unavailable("the move is still in progress")
+            has_stayed = container is not None and container.member == member
+        else:
+            has_stayed = await self._roll_back(id)
+        if intent.side == "pool":
+            has_stayed = await self._finalize_pool_move(id, intent)
+        elif not has_stayed:
+            await self._remove(id, intent)
+        else:
+            if intent.side == "send" and self.is_shared(id):
+                await self._root_volumes.acquire_shared(self._get(id), intent.snapshots)
+            await self._containers.runner.resume_after_move(id)
+        self._clear_intent(id)
+        return has_stayed
+
+    async def _finalize_pool_move(self, id: str, intent: MoveIntent) -> bool:
+        """Delete the unused copy after a move between pools, and return whether the container is in its original pool.
+
+        If the container has no record any more, both copies are kept, because either could be the valid one.
+        """
+        container = self._node.store.view().get(CONTAINERS, id)
+        if container is None:
+            return True
+        is_kept = container.pool == intent.pool
+        if not self._is_name_reused(id, intent.name):
+            left = intent.target if is_kept else intent.pool
+            await self._root_volumes.delete_from_pool(left, intent.name, intent.snapshots, container)
+        return is_kept
+
+    async def _remove(self, id: str, intent: MoveIntent) -> None:
+        """Stop a moved container and delete its local data, unless another local container has taken its name."""
+        if not self._is_name_reused(id, intent.name):
+            await self._containers.runner.kill_by_name(intent.name)
+            made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
+            await self._root_volumes.release(made, intent.snapshots)
+        remove_backups(self._node.directory, intent.backups)
+
+    def _is_name_reused(self, id: str, name: str) -> bool:
+        """Return whether a name belongs to a different container on this member."""
+        view = self._node.store.view()
+        other = name_reservations.find_owner(view, name)
+        owner = view.get(CONTAINERS, other) if other else None
+        return other != id and owner is not None and owner.member == self._node.member
+
+    async def _roll_back_until_committed(self, id: str) -> bool:
+        """Roll back a failed move, waiting indefinitely for quorum, and return whether the container stayed here.
+
+        The local data is kept in either case.
+        """
+        while True:
+            try:
+                has_stayed = await self._roll_back(id)
+            except Unavailable:
+                await trio.sleep(_RETRY_INTERVAL)
+                continue
+            if has_stayed:
+                self._clear_intent(id)
+            return has_stayed
+
+    async def _roll_back(self, id: str, owner: int | None = None) -> bool:
+        """Roll a move back to `owner`, by default this member, and return whether that member has the container."""
+        me = self._node.member
+        return await self._transact(f"member:{me}", lambda tx: move_db.roll_back(tx, id, owner or me))
+
+    async def _finalize_or_defer(self, id: str) -> bool:
+        """Finalize or roll back a move, and return False if the container has left.
+
+        If the outcome cannot be determined now, this continues in the background and the container stays busy.
+        """
+        try:
+            return await self._finalize(id)
+        except Unavailable:
+            self._nursery.start_soon(self._finalize_with_retries, id)
+            return True
+
+    async def _transact(self, requestor: str, rule: Callable[[Tx], T]) -> T:
+        return await self._node.store.transact(rule, requestor=requestor, request="move container")
+
+    def _clear_intent(self, id: str) -> None:
+        self._first_pass_received.pop(id, None)
+        self._node.local_state.delete(MOVES, id)
+
+    def _get(self, id: str) -> Container:
+        container = self._node.store.view().get(CONTAINERS, id)
+        if container is None:
+            raise NotFound
+        return container
+
+    def is_shared(self, id: str) -> bool:
+        """Return whether a container is on a shared storage pool, in which case a move copies no data."""
+        return self._storage.shared.is_shared(self._get(id).pool)

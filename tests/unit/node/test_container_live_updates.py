@@ -5,7 +5,7 @@ import trio
 import trio.testing
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.instances.running.live_update import LiveUpdateQueue
+from lxdnode.node.instances.running.runner import LiveUpdateQueue
 
 
 async def test_stalled_updates_do_not_block_others_or_lose_requests(
