@@ -30,9 +30,9 @@ from tests.harness.namespaces import Host
 
 FILES = (
     *(f"node/instances/{name}.py" for name in (
-        "backups/backups", "backups/files", "backups/tarballs", "containers", "data", "lifecycle", "moves/endings",
-        "moves/moves", "moves/receiving", "running/runner", "running/live", "running/plugging",
-        "running/resources", "running/starting", "running/takeover", "snapshots/checkpoints", "snapshots/snapshots",
+        "backups/manager", "backups/files", "backups/importer", "manager", "root_volume", "lifecycle", "moves/manager",
+        "running/runner", "running/handle", "running/limits", "running/start_settings", "running/reattach",
+        "lxc/driver", "lxc/config", "lxc/devices", "lxc/checkpoints", "snapshots/manager",
     )),
     "node/images/files.py",
     "node/images/images.py",

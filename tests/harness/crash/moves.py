@@ -28,9 +28,9 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, wit
 C1 = "/1.0/containers/c1"
 FILES = (
     *COMMON,
-    *(f"node/instances/moves/{name}.py" for name in ("passes", "endings", "transfers")),
+    *(f"node/instances/moves/{name}.py" for name in ("live_sync", "inflight")),
     "node/storage/optimized_transfer.py",
-    *(f"drivers/storage/btrfs/{name}.py" for name in ("bases", "places", "streams")),
+    *(f"drivers/storage/btrfs/{name}.py" for name in ("send_parents", "staging", "streams")),
     "drivers/storage/tar_transfer.py",
 )
 SOURCE, TARGET = "source", "target"
