@@ -14,8 +14,7 @@ from lxdnode.drivers.linux.terminal import open_terminal, resize
 from lxdnode.drivers.lxc.attach import attach
 from lxdnode.drivers.lxc.forkserver import client as forkserver_client
 from lxdnode.node.instances.running.start_settings import raise_file_limit
-
-from .conftest import RuntimeHost, within
+from tests.harness.lxc_runtime import RuntimeHost, within
 
 
 @pytest.mark.parametrize(

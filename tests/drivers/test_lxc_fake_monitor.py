@@ -13,8 +13,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.lxc.attach import attach
-
-from .conftest import RuntimeHost
+from tests.harness.lxc_runtime import RuntimeHost
 
 _FALSE_MONITOR = """
 import array, os, socket, struct, sys

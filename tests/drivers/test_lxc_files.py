@@ -10,9 +10,8 @@ import pytest
 
 from lxdnode.drivers.linux.files import Attributes, Root, Status
 from lxdnode.drivers.linux.idmap import IdMap, host_range
+from tests.harness.lxc_runtime import RuntimeHost
 from tests.harness.overlays import overlay
-
-from .conftest import RuntimeHost
 
 Open = Callable[[], Root]
 

@@ -18,8 +18,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import blocking_io
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting
 from lxdnode.drivers.linux.process import Process, start_time
-
-from .conftest import RuntimeHost, remaining_cgroups, within
+from tests.harness.lxc_runtime import RuntimeHost, remaining_cgroups, within
 
 
 def status_of(pid: int) -> dict[str, str]:

@@ -13,8 +13,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import staging, streams, subvolumes
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from tests.harness.attacks.btrfs_streams import END, INODE, MKFILE, PATH, SUBVOL, TRANSACTION, UUID, command
 from tests.harness.block import mounted_btrfs
-from tests.security.test_btrfs_streams import END, INODE, MKFILE, PATH, SUBVOL, TRANSACTION, UUID, command
 
 BEGIN = b"btrfs-stream\0" + struct.pack("<I", 1)
 MKFIFO, CLONE = 6, 16

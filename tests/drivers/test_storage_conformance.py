@@ -21,12 +21,7 @@ from scripts import busybox
 from tests.harness import ceph, storage_report
 from tests.harness.block import loop_device, mounted_btrfs
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
-
-C1 = Volume(Kind.CONTAINER, "c1")
-C2 = Volume(Kind.CONTAINER, "c2")
-SNAPSHOT = Volume(Kind.SNAPSHOT, "c1/before")
-CUSTOM = Volume(Kind.CUSTOM, "data")
-
+from tests.harness.sample_volumes import C1, C2, CUSTOM, SNAPSHOT
 
 _LVM = ("lvm", "lvm on a device", "lvm in a group", "lvm plain")
 _ZFS = ("zfs", "zfs on a device", "zfs in a dataset")

@@ -17,10 +17,10 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.storage.usage_monitor import UsageMonitor
-from tests.drivers.test_storage_conformance import C1, C2, CUSTOM, SNAPSHOT
 from tests.harness.block import loop_device
 from tests.harness.namespaces import run
 from tests.harness.requirements import require_thin_pools
+from tests.harness.sample_volumes import C1, C2, CUSTOM, SNAPSHOT
 
 MIB = 1 << 20
 FULL = '^Storage pool "small" has used 100% of its '

@@ -13,10 +13,10 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.lvm.backing import LvmBacking
 from lxdnode.drivers.storage.lvm.driver import Lvm
-from tests.drivers.test_storage_conformance import C1, C2
 from tests.harness.block import loop_device
 from tests.harness.namespaces import run
 from tests.harness.requirements import require_thin_pools
+from tests.harness.sample_volumes import C1, C2
 
 GROUP = "lxdn-shared"
 

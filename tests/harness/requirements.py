@@ -29,3 +29,11 @@ def require_ceph() -> None:
     require_ceph_tools()
     if subprocess.run(["modprobe", "rbd"], capture_output=True).returncode:
         pytest.skip("this kernel has no rbd")
+
+
+def has_module(name: str) -> bool:
+    """Return whether a kernel module can be loaded."""
+    try:
+        return subprocess.run(["modprobe", "--dry-run", name], capture_output=True).returncode == 0
+    except FileNotFoundError:
+        return False

@@ -1,34 +1,14 @@
 """Fixtures of the integration tests: daemons in network namespaces and a test image."""
 
-import os
-import sys
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.containers import ContainerFactory, RunningContainer, container_factory
-from tests.harness.daemons import PASSWORD, Cluster, Daemon
-from tests.harness.namespaces import Host
+from tests.harness.daemons import Cluster, Daemon
+from tests.harness.servers import cluster, cluster_fingerprint, fingerprint, image, server
 
-PREFIX = f"lt{os.getpid():x}"
-"""Prefix of the network namespace names. The PID keeps concurrent test runs apart."""
-POOL = {"name": "default", "driver": "dir"}
-BRIDGE = {
-    "name": "lxdbr0",
-    "type": "bridge",
-    "config": {"ipv4.address": "10.95.0.1/24", "ipv4.nat": "true", "ipv6.address": "none"},
-}
-PROFILE: dict[str, Any] = {
-    "name": "default",
-    "devices": {
-        "root": {"type": "disk", "path": "/", "pool": "default"},
-        "eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"},
-    },
-}
+__all__ = ["cluster", "cluster_fingerprint", "fingerprint", "image", "server"]
 
 
 _LOG_TAIL_LENGTH = 2500
@@ -47,67 +27,6 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def cluster_with_program(program: str, directory: Path, letter: str) -> Generator[Cluster, None, None]:
-    """Yield a three-member cluster with a pool and no network, running `program` as the daemon."""
-    made = Cluster(directory / letter, 3, PREFIX + letter)
-    for member in made.members:
-        member.program = [sys.executable, "-c", program]
-    try:
-        profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
-        yield made.start().form(storage_pools=[POOL], profiles=[profile])
-    finally:
-        made.stop()
-
-
-@pytest.fixture(scope="module")
-def cluster(directory: Path) -> Iterator[Cluster]:
-    """A three-member cluster with a pool, a bridge and the default profile."""
-    made = Cluster(directory / "c", 3, PREFIX + "c")
-    try:
-        yield made.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
-    finally:
-        made.stop()
-
-
-@pytest.fixture(scope="module")
-def server(directory: Path) -> Iterator[Daemon]:
-    """A standalone server in its own namespace, with a pool, a bridge and the default profile."""
-    made = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
-    try:
-        made.start()
-        member = made[1]
-        member.patch("/1.0", {"config": {"core.https_address": member.address, "core.trust_password": PASSWORD}})
-        member.post("/1.0/storage-pools", POOL)
-        member.post("/1.0/networks", BRIDGE)
-        member.put("/1.0/profiles/default", PROFILE)
-        yield member
-    finally:
-        made.stop()
-
-
-@pytest.fixture(scope="session")
-def image() -> bytes:
-    """The busybox image as a unified tarball."""
-    return unified(assemble(find_busybox()))
-
-
-@pytest.fixture(scope="module")
-def fingerprint(server: Daemon, image: bytes) -> str:
-    """Fingerprint of the busybox image, imported into the standalone server."""
-    return _import_image(server, image)
-
-
-@pytest.fixture(scope="module")
-def cluster_fingerprint(cluster: Cluster, image: bytes) -> str:
-    """Fingerprint of the busybox image, imported into the cluster."""
-    return _import_image(cluster[1], image)
-
-
-def _import_image(member: Daemon, image: bytes) -> str:
-    found: str = member.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
-    return found
-
-
 @pytest.fixture
 def make(cluster: Cluster, cluster_fingerprint: str) -> Iterator[ContainerFactory]:
     """A factory of running containers for device tests."""
@@ -119,33 +38,3 @@ def make(cluster: Cluster, cluster_fingerprint: str) -> Iterator[ContainerFactor
 def either(request: pytest.FixtureRequest, make: ContainerFactory) -> RunningContainer:
     """A running container, once unprivileged and once privileged."""
     return make(config={"security.privileged": str(request.param).lower()})
-
-
-def host_of(member: Daemon) -> Host:
-    """Return the network namespace of a member."""
-    assert member.host is not None
-    return member.host
-
-
-@contextmanager
-def server_pair(directory: Path, image: bytes, environment: dict[str, str]) -> Iterator[tuple[Daemon, Daemon]]:
-    """Yield two standalone servers. The first has the image alias `bb` and the remotes `this` and `other`."""
-    made = Cluster(directory / "p", 2, PREFIX + "p", "10.98.0")
-    for member in made.members:
-        member.extra |= environment
-    try:
-        made.start()
-        for member in made.members:
-            member.patch("/1.0", {"config": {"core.https_address": member.address, "core.trust_password": PASSWORD}})
-            member.post("/1.0/storage-pools", POOL)
-            member.post("/1.0/networks", BRIDGE)
-            member.put("/1.0/profiles/default", PROFILE)
-        one, other = made.members
-        done = one.call("POST", "/1.0/images", image)
-        one.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
-        one.lxc("remote", "add", "other", f"https://{other.address}", "--accept-certificate", f"--password={PASSWORD}")
-        # In pull mode the sink connects to the first server, so the client needs a remote with a network address.
-        one.lxc("remote", "add", "this", f"https://{one.address}", "--accept-certificate", f"--password={PASSWORD}")
-        yield one, other
-    finally:
-        made.stop()

@@ -6,7 +6,6 @@ import json
 import os
 import tarfile
 from collections.abc import Iterator
-from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -16,57 +15,18 @@ import pytest
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import Entry
 from lxdnode.drivers.storage import archive
+from tests.harness.attacks.forged_backups import HEADERS, URL, files, forged
+from tests.harness.attacks.forged_images import member, tarball
+from tests.harness.attacks.guest import Outside
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.fakes import maas
 from tests.harness.namespaces import run
-from tests.security.conftest import Outside
-from tests.security.test_images import member, tarball
+
+__all__ = ["files"]
 
 pytestmark = pytest.mark.slow
 
-HEADERS = {"Content-Type": "application/octet-stream"}
-URL = "/1.0/containers"
 _NEW_SYSCALL_KEYS = ({"deny_default": "false"}, {"allow": "ioctl\nread"}, {"deny": "close_range errno 0"})
-
-
-@pytest.fixture
-def files(server: Daemon, fingerprint: str) -> bytes:
-    """A backup of an ordinary container."""
-    server.post(URL, {"name": "model", "source": {"type": "image", "fingerprint": fingerprint}})
-    server.post(f"{URL}/model/backups", {"name": "b"})
-    content = server.request("GET", f"{URL}/model/backups/b/export")[2]
-    server.lxc("delete", "model")
-    return content
-
-
-def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dict[str, Any]) -> bytes:
-    """Return the backup with forged metadata.
-
-    Each snapshot gets a copy of the container's files. The container and each snapshot get a CRIU checkpoint.
-    """
-    texts = {
-        "index.yaml": {"name": name, "pool": "default", "snapshots": [one["name"] for one in snapshots]},
-        "container/backup.yaml": {
-            "container": {"name": name, "profiles": ["default"], **container},
-            "snapshots": list(snapshots),
-        },
-    }
-    out = io.BytesIO()
-    with tarfile.open(fileobj=io.BytesIO(content), mode="r:xz") as old, tarfile.open(fileobj=out, mode="w") as new:
-        for path, text in texts.items():
-            entry, data = tarfile.TarInfo(f"backup/{path}"), json.dumps(text).encode()
-            entry.size = len(data)
-            new.addfile(entry, io.BytesIO(data))
-        for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
-            new.addfile(tarfile.TarInfo(f"backup/{top}/state/inventory.img"))
-        for found in list(old):
-            if found.name.startswith("backup/container/rootfs"):
-                for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
-                    copied = copy(found)
-                    copied.name = found.name.replace("backup/container", f"backup/{top}", 1)
-                    copied.linkname = found.linkname.replace("backup/container", f"backup/{top}", 1)
-                    new.addfile(copied, old.extractfile(found) if found.isreg() else None)
-    return out.getvalue()
 
 
 def privileged_configs(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:

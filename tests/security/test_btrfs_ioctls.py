@@ -9,8 +9,8 @@ import pytest
 
 from lxdnode.drivers.linux.idmap import Range, encode
 from lxdnode.drivers.storage.btrfs import subvolumes
-from tests.security.conftest import Guest
-from tests.security.test_backup_import import HEADERS, forged
+from tests.harness.attacks.forged_backups import HEADERS, forged
+from tests.harness.attacks.guest import Guest
 
 pytestmark = pytest.mark.slow
 

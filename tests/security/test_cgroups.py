@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.linux.cgroup import detect
+from tests.harness.attacks.guest import Guest
 from tests.harness.cgroups import limits_of
-from tests.security.conftest import Guest
 
 _MOVE = """\
 mount -t {kind} none /mnt && mkdir /mnt/lxd-node.payload.other.12345678 &&

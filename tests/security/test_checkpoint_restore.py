@@ -14,10 +14,10 @@ from google.protobuf.wrappers_pb2 import UInt32Value
 
 from lxdnode.drivers.linux.cgroup import detect
 from lxdnode.drivers.lxc.criu import images as criu_images
+from tests.harness.attacks.devices import LOOPS, add_device_node
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.workloads.criu_counter import Counter, requires_criu
-from tests.security.conftest import Guest, Outside
-from tests.security.test_devices import LOOPS, add_device_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
 

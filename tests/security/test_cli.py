@@ -9,7 +9,7 @@ import pytest
 from lxdnode.node.tls.keypair import generate, save
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.daemons import PASSWORD, ApiError, Daemon
-from tests.integration.api.test_server import curl
+from tests.harness.tls_clients import curl
 
 pytestmark = pytest.mark.slow
 _ACCOUNT = 12345

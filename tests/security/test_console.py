@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.linux.process import parent
+from tests.harness.attacks.guest import Guest
+from tests.harness.console_client import Client
 from tests.harness.daemons import within
-from tests.integration.conftest import host_of
-from tests.integration.instances.test_console import Client
-from tests.security.conftest import Guest
+from tests.harness.servers import host_of
 
 
 @pytest.fixture

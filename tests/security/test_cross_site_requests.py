@@ -10,8 +10,7 @@ import pytest
 
 from lxdnode.node.tls.keypair import generate, save
 from tests.harness.daemons import Cluster, Daemon
-from tests.integration.api.test_server import curl
-from tests.security.test_removed_member import begin_request
+from tests.harness.tls_clients import begin_request, curl
 
 pytestmark = pytest.mark.slow
 

@@ -1,33 +1,24 @@
 """Container root tries to keep access to an unplugged device, whose numbers the next device will reuse."""
 
 import os
-import shutil
-import signal
 import stat
-import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.lxc.mounts import _run_in_mount_namespace
+from tests.harness.attacks.devices import liblxc_blocked, node, profile
+from tests.harness.attacks.guest import Guest, Outside
+from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount, mount_namespace
 from tests.harness.daemons import ApiError, within
 from tests.harness.namespaces import run
-from tests.security.conftest import Guest, Outside
-from tests.security.test_exec import assert_responsive, hung_fuse_mount, mount_namespace
+
+__all__ = ["node", "profile"]
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def node() -> Iterator[Path]:
-    """A device node that stands in for a symlink in /dev/disk/by-id or a node in /dev/bus/usb."""
-    folder = Path(tempfile.mkdtemp(dir="/dev"))
-    os.mknod(folder / "stick", stat.S_IFCHR | 0o600, Path("/dev/loop-control").stat().st_rdev)
-    yield folder / "stick"
-    shutil.rmtree(folder)
 
 
 def test_unplugged_device_is_denied_even_if_unmount_fails(guest: Guest, node: Path) -> None:
@@ -36,17 +27,6 @@ def test_unplugged_device_is_denied_even_if_unmount_fails(guest: Guest, node: Pa
     assert guest.run("mv /dev/bus /dev/kept && touch /dev/bus && : </dev/kept/stick") == (0, "")
     node.unlink()
     within(10, "the device is closed", lambda: guest.run(": </dev/kept/stick")[0] != 0)
-
-
-@pytest.fixture
-def profile(guest: Guest, outside: Outside) -> Iterator[str]:
-    """A profile that gives the container a disk. Profile updates are saved even if a container rejects them."""
-    disk = {"type": "disk", "source": str(outside.path), "path": "/srv/shared/files"}
-    guest.server.post("/1.0/profiles", {"name": "shared", "devices": {"files": disk}})
-    guest.server.lxc("profile", "add", guest.name, "shared")
-    yield "shared"
-    guest.server.lxc("delete", "--force", guest.name)
-    guest.server.lxc("profile", "delete", "shared")
 
 
 def test_unplugged_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
@@ -166,17 +146,6 @@ def test_device_rule_is_not_restored_for_different_usb_device(guest: Guest, prof
     bus.plug_in("ffff")
     assert_responsive(guest)
     assert guest.run(": </dev/bus/usb/001/005")[0] != 0
-
-
-@contextmanager
-def liblxc_blocked(guest: Guest) -> Iterator[None]:
-    init = guest.server.get(f"{guest.url}/state")["pid"]
-    monitor = int(Path(f"/proc/{init}/stat").read_text().rpartition(")")[2].split()[1])
-    os.kill(monitor, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(monitor, signal.SIGCONT)
 
 
 def test_device_unplugged_while_liblxc_is_blocked_is_denied_later(guest: Guest, node: Path) -> None:

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.guest import Guest, Outside
+from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount, mount_namespace
 from tests.harness.cgroups import cgroups_of
 from tests.harness.daemons import ApiError
 from tests.harness.echo import serve, talk
-from tests.security.conftest import Guest, Outside
-from tests.security.test_exec import assert_responsive, hung_fuse_mount, mount_namespace
 
 pytestmark = pytest.mark.slow
 

@@ -10,13 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.devices import LOOPS, add_device_node
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest
-
-LOOPS = Path("/dev/loop-control")
-"""A device that exists, that no container needs and that is harmless to open."""
+from tests.harness.servers import host_of
 
 
 def test_unconfigured_device_node_cannot_be_opened(guest: Guest) -> None:
@@ -97,20 +95,6 @@ def test_symlink_in_disk_under_dev_grants_no_device(guest: Guest) -> None:
         assert "not permitted" in guest.run(": </brought")[1]
     finally:
         shutil.rmtree(folder)
-
-
-def add_device_node(guest: Guest, name: str, device: Path) -> None:
-    """Give the container a world-accessible node with the numbers of a host device.
-
-    The node is on a disk device, where only the device cgroup denies access. The rootfs is mounted nodev.
-    """
-    found, folder = device.stat(), guest.server.directory / "brought"
-    folder.mkdir(exist_ok=True)
-    (folder / name).unlink(missing_ok=True)
-    os.mknod(folder / name, stat.S_IFMT(found.st_mode), found.st_rdev)
-    (folder / name).chmod(0o666)
-    (guest.rootfs / name).symlink_to(f"nodes/{name}")
-    guest.add_devices(nodes={"type": "disk", "source": str(folder), "path": "/nodes"})
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
+from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount
 from tests.harness.daemons import Daemon, within
 from tests.harness.namespaces import run
-from tests.security.conftest import Guest
-from tests.security.test_exec import assert_responsive, hung_fuse_mount
 
 pytestmark = pytest.mark.slow
 URL, VOLUMES = "/1.0/containers", "/1.0/storage-pools/apart/volumes/custom"

@@ -7,10 +7,8 @@ import sys
 
 import pytest
 
+from tests.harness.attacks.guest import Guest, inside, restart_daemon
 from tests.harness.daemons import Daemon, within
-from tests.security.conftest import Guest
-from tests.security.test_host_routing import inside
-from tests.security.test_hostile_init import restart_daemon
 
 pytestmark = pytest.mark.slow
 

@@ -1,30 +1,23 @@
 """Attacks by container root on the daemon and on the host processes that execute commands."""
 
 import encodings
-import inspect
 import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
 from lxdnode import drivers
 from tests.harness.attacks import hung_fuse, ptrace_race
+from tests.harness.attacks.guest import Guest, Outside
+from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount, mount_namespace, python_command
 from tests.harness.cgroups import cgroups_of, dentry_evictor
 from tests.harness.daemons import ApiError, Daemon, UnixConnection, within
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest, Outside
-
-
-def python_command(module: ModuleType) -> list[str]:
-    """Return a command that runs a module from its source text: container root cannot read a clone below /root."""
-    return ["/usr/bin/python3", "-I", "-c", inspect.getsource(module)]
+from tests.harness.servers import host_of
 
 
 def test_exec_helper_cannot_be_ptraced_before_execve(guest: Guest) -> None:
@@ -42,33 +35,6 @@ def test_exec_helper_cannot_be_ptraced_before_execve(guest: Guest) -> None:
         seized = attacker.stdout.read().splitlines()
     assert "/bin/busybox" in seized  # The attacker was fast enough to catch the commands.
     assert str(Path(sys.executable).resolve()) not in seized
-
-
-@contextmanager
-def hung_fuse_mount(guest: Guest, *words: str, before: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Serve a hung FUSE file system as container root. `words` are its arguments; `before` runs just before."""
-    pid = str(guest.server.get(f"{guest.url}/state")["pid"])
-    before()
-    inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0"]
-    with subprocess.Popen([*inside, *python_command(hung_fuse), *words], stdout=subprocess.PIPE) as attacker:
-        try:
-            assert attacker.stdout is not None
-            assert attacker.stdout.readline() == b"deaf\n"
-            yield
-        finally:
-            attacker.kill()
-
-
-def mount_namespace(guest: Guest) -> str:
-    """Return the path of the container's mount namespace."""
-    return f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}/ns/mnt"
-
-
-def assert_responsive(guest: Guest) -> None:
-    """Check for two seconds that the daemon responds, since the moment at which it could block is unknown."""
-    for _ in range(20):
-        guest.server.request("GET", "/1.0", timeout=5)
-        time.sleep(0.1)
 
 
 def test_hung_fuse_on_dev_pts_does_not_block_daemon(guest: Guest, fuse: None) -> None:

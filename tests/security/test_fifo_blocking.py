@@ -14,9 +14,9 @@ from lxdnode.drivers.linux.cgroup import detect
 from lxdnode.drivers.linux.process import Process, parent
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import Daemon, within
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest, Outside
+from tests.harness.servers import host_of
 
 
 @pytest.fixture

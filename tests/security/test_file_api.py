@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError
-from tests.security.conftest import Guest, Outside
 
 FOLDER, DEVICE = Path("/sys/kernel"), Path("/dev/full")
 """Paths that all containers share with the host and whose owner is safe to change."""

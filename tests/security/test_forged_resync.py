@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from tests.harness.daemons import Cluster, within
-from tests.integration.cluster.test_delayed_peer_requests import cluster as cluster
-from tests.integration.conftest import host_of
+from tests.harness.membership import cluster as cluster
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

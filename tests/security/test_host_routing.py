@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.harness.attacks.guest import Guest, inside
 from tests.harness.namespaces import run
-from tests.security.conftest import Guest
 
 _ADVERTISE = """\
 import socket, sys
@@ -45,12 +45,6 @@ with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sende
     sender.sendto(packet("192.0.2.254", "192.0.2.1", 1, message), ("192.0.2.1", 0))
 """
 """Script that sends an ICMP redirect as the gateway 192.0.2.254: route 198.51.100.1 via 192.0.2.253."""
-
-
-def inside(guest: Guest) -> list[str]:
-    """Return the command prefix that runs a Python script as container root in the container's network."""
-    pid = str(guest.server.get(f"{guest.url}/state")["pid"])
-    return ["nsenter", "--target", pid, "--user", "--net", "--setuid", "0", "--setgid", "0", "/usr/bin/python3", "-c"]
 
 
 @pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "lxdbr0"}, {"nictype": "p2p"}])

@@ -13,9 +13,9 @@ import pytest
 
 from lxdnode.drivers.linux.process import Process, children, parent
 from tests import harness
+from tests.harness.attacks.guest import Guest, Outside, restart_daemon, start
 from tests.harness.daemons import within
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest, Outside
+from tests.harness.servers import host_of
 
 
 @pytest.fixture
@@ -26,21 +26,9 @@ def init(guest: Guest) -> int:
     return start(guest)
 
 
-def start(guest: Guest) -> int:
-    guest.power("start")
-    within(10, "it hears signals", (guest.rootfs / "ready").exists)
-    (guest.rootfs / "ready").rmdir()
-    return int(guest.server.get(f"{guest.url}/state")["pid"])
-
-
 def lose_namespaces(init: int, number: signal.Signals) -> None:
     os.kill(init, number)
     within(10, "its first thread ends", lambda: not Path(f"/proc/{init}/ns/mnt").exists())
-
-
-def restart_daemon(guest: Guest) -> None:
-    guest.server.kill()
-    guest.server.start().wait_ready(20)
 
 
 def test_exec_is_rejected_if_init_has_no_mount_namespace(guest: Guest, init: int, outside: Outside) -> None:

@@ -1,51 +1,19 @@
 """Untrusted images, whose author controls every file, link and device node."""
 
 import gzip
-import io
 import os
 import tarfile
 import time
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
 from scripts.busybox import assemble, find_busybox, split
+from tests.harness.attacks.forged_images import METADATA, launch, member, peak_rss, tarball
+from tests.harness.attacks.guest import Outside
 from tests.harness.daemons import ApiError, Daemon, within
-from tests.security.conftest import Outside
 
 pytestmark = pytest.mark.slow
-
-METADATA = b"architecture: x86_64\ncreation_date: 1\n"
-
-
-def member(
-    name: str, *, content: bytes = b"", link: str = "", kind: bytes = tarfile.REGTYPE
-) -> tuple[tarfile.TarInfo, bytes]:
-    """Return a tar entry and its content."""
-    entry = tarfile.TarInfo(name)
-    entry.size, entry.mode, entry.linkname = len(content), 0o755, link
-    entry.type = tarfile.SYMTYPE if link else kind
-    return entry, content
-
-
-def tarball(entries: Iterable[tuple[tarfile.TarInfo, bytes]]) -> bytes:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w") as archive:
-        for entry, content in entries:
-            archive.addfile(entry, io.BytesIO(content))
-    return out.getvalue()
-
-
-def launch(server: Daemon, folder: Path, name: str, *halves: bytes) -> None:
-    """Import an image from the given files and create a container from it."""
-    for number, half in enumerate(halves):
-        (folder / str(number)).write_bytes(half)
-    server.lxc("image", "import", *(str(folder / str(number)) for number in range(len(halves))), "--alias", name)
-    try:
-        server.post("/1.0/containers", {"name": name, "source": {"type": "image", "alias": name}})
-    finally:
-        server.lxc("image", "delete", name)
 
 
 def test_split_rootfs_is_not_unpacked_through_metadata_symlink(
@@ -132,12 +100,6 @@ def test_template_memory_use_is_limited(server: Daemon, tmp_path: Path, way: str
         server.put(f"/1.0/containers/{way}/state", {"action": "start"})
     assert peak_rss(process) - before < 200 << 10
     server.lxc("delete", way)
-
-
-def peak_rss(process: Path) -> int:
-    """Return the peak RSS of a process in KiB."""
-    (line,) = (line for line in (process / "status").read_text().splitlines() if line.startswith("VmHWM:"))
-    return int(line.split()[1])
 
 
 def test_container_in_reboot_loop_can_be_stopped(server: Daemon, tmp_path: Path) -> None:

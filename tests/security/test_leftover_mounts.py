@@ -8,10 +8,10 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest, Outside
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest
+from tests.harness.servers import host_of
 
 NIC = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "late0", "security.mac_filtering": "true"}
 _LINGER = """

@@ -16,10 +16,10 @@ from lxdnode.drivers.linux.process import parent, read_strings
 from lxdnode.node.daemon import _restrict_directories
 from lxdnode.node.instances.logs import check_dedicated_directory
 from tests.harness import devlxd_client as inside
+from tests.harness.attacks.forged_images import peak_rss
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import LXD_NODE, Daemon, within
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest
-from tests.security.test_images import peak_rss
+from tests.harness.servers import host_of
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from scripts.busybox import assemble, find_busybox, split
+from tests.harness.attacks.forged_images import METADATA, launch, member, tarball
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import Daemon
-from tests.security.conftest import Guest, Outside
-from tests.security.test_images import METADATA, launch, member, tarball
 
 pytestmark = pytest.mark.slow
 

@@ -6,11 +6,10 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.harness.attacks.guest import Guest, inside
 from tests.harness.daemons import within
 from tests.harness.namespaces import Switch, run
-from tests.integration.conftest import PREFIX, host_of
-from tests.security.conftest import Guest
-from tests.security.test_host_routing import inside
+from tests.harness.servers import PREFIX, host_of
 
 pytestmark = pytest.mark.slow
 

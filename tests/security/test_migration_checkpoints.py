@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from tests.harness.daemons import ApiError, Daemon
+from tests.harness.live_migration import counter, pair
 from tests.harness.workloads.criu_counter import Counter, requires_criu
-from tests.integration.migration.test_live_between_servers import counter, pair
 
 __all__ = ["counter", "pair"]
 pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]

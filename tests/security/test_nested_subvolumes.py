@@ -10,10 +10,10 @@ import pytest
 
 from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.btrfs import nesting, subvolumes
+from tests.harness.attacks.btrfs_streams import HEADERS, MKFILE, SYMLINK, backup, command, stream
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, subvolume_layout
 from tests.harness.daemons import ApiError, Daemon
-from tests.security.conftest import Guest, Outside
-from tests.security.test_btrfs_streams import HEADERS, MKFILE, SYMLINK, backup, command, stream
 
 pytestmark = pytest.mark.slow
 

@@ -6,10 +6,9 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from tests.harness.attacks.guest import Guest, inside
 from tests.harness.daemons import ApiError
 from tests.harness.namespaces import run
-from tests.security.conftest import Guest
-from tests.security.test_host_routing import inside
 
 _FORGE = """\
 import contextlib, socket, sys

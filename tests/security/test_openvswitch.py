@@ -5,22 +5,22 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.forged_frames import (
+    BRIDGED_NIC,
+    BROADCAST,
+    PAST_BRIDGE,
+    enter_command,
+    ethernet_frame,
+    firewalled,
+    received_by_host,
+    service_addresses,
+    udp_datagram,
+)
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.openvswitch import OpenVSwitch
-from tests.integration.conftest import POOL, PREFIX, PROFILE, host_of
-from tests.security.conftest import Guest
-from tests.security.test_bridge_ports import (
-    _ALL,
-    _NIC,
-    _PAST,
-    _addresses,
-    _datagram,
-    _enter,
-    _firewalled,
-    _frame,
-    _received_by_host,
-)
+from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
 pytestmark = pytest.mark.lab
 _CONFIG = {"bridge.driver": "openvswitch", "ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}
@@ -47,25 +47,29 @@ def server(directory: Path) -> Iterator[Daemon]:
 
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
 def test_container_cannot_bypass_vlan_or_bridge_firewall(guest: Guest, moment: str) -> None:
-    nic = _NIC | {"vlan": "7"}
+    nic = BRIDGED_NIC | {"vlan": "7"}
     guest.add_devices(eth0=nic if moment == "from the start" else {"type": "none"})
     guest.power("start")
     guest.add_devices(eth0=nic)
-    packets = [_datagram(*_addresses(guest), b"four"), _datagram("fe80::bad", "ff02::1", b"six")]
-    with _firewalled(guest):
-        assert _received_by_host(guest, *(_frame(_ALL, one) for one in packets)) == []
+    packets = [udp_datagram(*service_addresses(guest), b"four"), udp_datagram("fe80::bad", "ff02::1", b"six")]
+    with firewalled(guest):
+        assert received_by_host(guest, *(ethernet_frame(BROADCAST, one) for one in packets)) == []
 
 
 def test_port_filter_is_restored_after_switch_to_native_bridge(guest: Guest) -> None:
     """Open vSwitch removes the filters of its ports."""
-    guest.add_devices(eth0=_NIC)
+    guest.add_devices(eth0=BRIDGED_NIC)
     guest.power("start")
-    nobody = _datagram("0.0.0.0", "255.255.255.255", b"nobody")
+    nobody = udp_datagram("0.0.0.0", "255.255.255.255", b"nobody")
     guest.server.lxc("network", "set", "lxdbr0", "bridge.driver", "native")
     try:
-        within(20, "the port is in the bridge", lambda: run(*_enter(guest), "ip", "link", "show", "master", "lxdbr0"))
-        assert _received_by_host(guest, _frame(_ALL, nobody)) == ["nobody"]
-        with _firewalled(guest):
-            assert _received_by_host(guest, _frame(_PAST, nobody)) == []
+        within(
+            20,
+            "the port is in the bridge",
+            lambda: run(*enter_command(guest), "ip", "link", "show", "master", "lxdbr0"),
+        )
+        assert received_by_host(guest, ethernet_frame(BROADCAST, nobody)) == ["nobody"]
+        with firewalled(guest):
+            assert received_by_host(guest, ethernet_frame(PAST_BRIDGE, nobody)) == []
     finally:
         guest.server.lxc("network", "set", "lxdbr0", "bridge.driver", "openvswitch")

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest
+from tests.harness.servers import host_of
 
 _NAMES = [b"taken0", b"\xff", *(b"%0120d" % number for number in range(450))]
 """With this many names, the kernel silently truncates a link dump at this interface."""

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import ApiError, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest
+from tests.harness.servers import host_of
 
 NIC = {"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"}
 _SPOIL = "ip link set phys0 arp off promisc on allmulticast on multicast off group 7 alias evil txqueuelen 1 mtu 1300"

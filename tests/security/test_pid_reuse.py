@@ -16,9 +16,9 @@ import pytest
 
 from lxdnode.drivers.linux import procfs
 from lxdnode.drivers.linux.process import Process
+from tests.harness.attacks.guest import Guest, Outside
+from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount, mount_namespace
 from tests.harness.daemons import within
-from tests.security.conftest import Guest, Outside
-from tests.security.test_exec import assert_responsive, hung_fuse_mount, mount_namespace
 
 _SUCCESSOR = """
 import ctypes, os, signal, sys

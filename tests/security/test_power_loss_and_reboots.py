@@ -4,8 +4,8 @@ import time
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import within
-from tests.security.conftest import Guest
 
 
 @pytest.mark.parametrize("note", ["plugged", "proxy.web.pid"])

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.devices import liblxc_blocked, node, profile
+from tests.harness.attacks.guest import Guest, Outside
+from tests.harness.attacks.hung_mounts import hung_fuse_mount, mount_namespace
 from tests.harness.daemons import within
-from tests.security.conftest import Guest, Outside
-from tests.security.test_device_revocation import liblxc_blocked, node, profile
-from tests.security.test_exec import hung_fuse_mount, mount_namespace
 
 __all__ = ["node", "profile"]
 pytestmark = pytest.mark.slow

@@ -16,10 +16,10 @@ from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.proxy.relay import Address
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.process import Process
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError, within
 from tests.harness.echo import serve, talk
-from tests.integration.conftest import host_of
-from tests.security.conftest import Guest, Outside
+from tests.harness.servers import host_of
 
 EVIL = "import os; open('/loaded', 'w').write(str(os.getuid()))\n"
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import scaled_timeout, within
 from tests.harness.namespaces import run
-from tests.security.conftest import Guest
 
 pytestmark = pytest.mark.slow
 

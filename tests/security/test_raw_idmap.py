@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.security.conftest import Guest, Outside
+from tests.harness.attacks.guest import Guest, Outside
 
 pytestmark = pytest.mark.slow
 

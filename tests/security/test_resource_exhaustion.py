@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness import devlxd_client as inside
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import Daemon
-from tests.security.conftest import Guest
 
 SIZE = 50 << 20
 LISTENER = """

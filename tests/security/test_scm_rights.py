@@ -5,7 +5,7 @@ import pytest
 from lxdnode.api.devlxd import MAX_CONNECTIONS
 from lxdnode.drivers.linux.idmap import of_process
 from tests.harness import devlxd_client as inside
-from tests.security.conftest import Guest
+from tests.harness.attacks.guest import Guest
 
 pytestmark = pytest.mark.slow
 _LONG = 100

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from lxdnode.drivers.linux import idmap
+from tests.harness.attacks.devices import LOOPS
+from tests.harness.attacks.forged_backups import HEADERS, forged
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import within
-from tests.security.conftest import Guest, Outside
-from tests.security.test_backup_import import HEADERS, forged
-from tests.security.test_devices import LOOPS
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests import harness
+from tests.harness.attacks.guest import Guest, restart_daemon, start
 from tests.harness.daemons import within
-from tests.security.conftest import Guest
-from tests.security.test_hostile_init import restart_daemon, start
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.pack import pack
 from lxdnode.drivers.storage import archive, fsutil, tar_transfer
-from tests.security.conftest import Outside
+from tests.harness.attacks.guest import Outside
 
 _FILES = 400
 _SWAP = """\

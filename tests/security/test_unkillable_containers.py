@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 
 from lxdnode.drivers.linux.process import Process, parent
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import Daemon, within
-from tests.security.conftest import Guest
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT
+from tests.harness.attacks.forged_backups import HEADERS, URL, files, forged
+from tests.harness.attacks.forged_images import member, tarball
+from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import ApiError, Daemon
-from tests.security.conftest import Guest
-from tests.security.test_backup_import import HEADERS, URL, files, forged
-from tests.security.test_images import member, tarball
 
 __all__ = ["files"]
 pytestmark = pytest.mark.slow

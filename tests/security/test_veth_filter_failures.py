@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.guest import Guest
+from tests.harness.container_leaks import create, is_clean
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import BRIDGE, POOL, PREFIX, PROFILE
-from tests.integration.faults.test_instance_endurance import create, is_clean
-from tests.security.conftest import Guest
+from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
 _NIC = {"type": "nic", "name": "eth1", "nictype": "bridged", "parent": "lxdbr0", "host_name": "vethkilled"}
 _PROGRAM = """\

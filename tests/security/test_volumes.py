@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError, Daemon
-from tests.security.conftest import Guest, Outside
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from tests.harness.daemons import Cluster, Daemon
 from tests.harness.error_cases import CONTAINERS as C
 from tests.harness.error_cases import OPERATION as OP
 from tests.harness.error_cases import ErrorCase, error_cases
-from tests.integration.conftest import PREFIX
+from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from itertools import product
 import pytest
 
 from lxdnode.drivers.linux.netlink import network_namespace
+from tests.harness.candid_login import candid
 from tests.harness.daemons import Cluster, Daemon
-from tests.integration.auth.test_candid import candid
 
 __all__ = ["candid"]
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("candid")]

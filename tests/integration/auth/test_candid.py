@@ -4,50 +4,23 @@ import json
 import os
 import time
 from base64 import b64encode
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 from macaroonbakery import bakery
-from pymacaroons.serializers.json_serializer import JsonSerializer
 
 from lxdnode.node.tls.keypair import generate, save
+from tests.harness.candid_login import KEYS, USERS, ask, candid, configure, cookie
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.fakes import candid as fake_candid
 from tests.harness.fakes.candid import FakeCandid
 from tests.harness.monitor import Monitor
 from tests.harness.namespaces import Host, run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
-USERS = {"alice@example": "secret", "eve@elsewhere": "guess"}
-KEYS = ("candid.api.url", "candid.api.key", "candid.domains", "candid.expiry", "core.macaroon.endpoint")
-
-
-@pytest.fixture
-def candid(cluster: Cluster) -> Iterator[FakeCandid]:
-    """A Candid server that the cluster trusts."""
-    with fake_candid.serve(host_of(cluster[1]), USERS) as made:
-        configure(cluster[1], **{"candid.api.url": made.url, "candid.api.key": made.public_key})
-        yield made
-        configure(cluster[1], **dict.fromkeys(KEYS, ""))
-
-
-def configure(member: Daemon, **config: str) -> None:
-    member.patch("/1.0", {"config": config})
-
-
-def ask(member: Daemon, path: str, *headers: str, method: str = "GET") -> tuple[int, Any]:
-    """Send a bakery request without a client certificate and return the status and the body."""
-    given = ("Bakery-Protocol-Version: 3", "X-LXD-authenticated: true", *headers)
-    options = [word for header in given for word in ("-H", header)]
-    shown = run(
-        *host_of(member).enter,
-        "curl", "-sk", "-m", "20", "-X", method, "-w", "\n%{http_code}", *options, f"https://{member.address}{path}",
-    )  # fmt: skip
-    body, _newline, status = shown.rpartition("\n")
-    return int(status), json.loads(body)
+__all__ = ["candid"]
 
 
 def log_in(member: Daemon, candid: FakeCandid, name: str) -> str:
@@ -77,11 +50,6 @@ def add_remote(member: Daemon, password: str = "secret") -> None:
     """Add a member as the remote `corp` with Candid authentication. `lxc` prompts for the password first."""
     add = ("remote", "add", "corp", f"https://{member.address}", "--accept-certificate", "--auth-type=candid")
     member.lxc(*add, stdin=f"{password}\nalice@example\n".encode())
-
-
-def cookie(macaroons: list[Any]) -> str:
-    text = json.dumps([json.loads(one.serialize(JsonSerializer())) for one in macaroons])
-    return f"Cookie: macaroon-auth={b64encode(text.encode()).decode()}"
 
 
 @pytest.mark.extension("macaroon_authentication", "candid_authentication", "candid_config_key")

@@ -19,7 +19,7 @@ from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 from lxdnode.node.tls.keypair import KeyPair, generate
 from tests.harness.certificates import pair_expiring_in
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
-from tests.integration.conftest import POOL, host_of
+from tests.harness.servers import POOL, host_of
 
 pytestmark = pytest.mark.slow
 

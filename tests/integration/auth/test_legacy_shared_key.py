@@ -11,18 +11,11 @@ import pytest
 
 from lxdnode.node.tls import keypair
 from tests.harness.daemons import Cluster, Daemon, within
-from tests.integration.conftest import POOL, PREFIX, host_of
+from tests.harness.legacy_shared_key import OLDER
+from tests.harness.servers import POOL, PREFIX, host_of
 
 pytestmark = pytest.mark.slow
 
-OLDER = """
-from lxdnode.node import cli
-from lxdnode.node.server.endpoints import Endpoints
-async def nothing(*_arguments):
-    pass
-Endpoints.replace_member_keypair = Endpoints.rotate_shared_key = nothing
-cli.main()
-"""
 _ASK = """
 import http.client, json, ssl, sys
 context = ssl._create_unverified_context()

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
 from tests.harness.daemons import Cluster, within
-from tests.integration.conftest import POOL, PREFIX
+from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
 

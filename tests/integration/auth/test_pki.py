@@ -10,8 +10,8 @@ from lxdnode.node.tls.keypair import KeyPair, generate
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.certificates import authority, issued
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
-from tests.integration.api.test_server import curl
-from tests.integration.conftest import PREFIX
+from tests.harness.servers import PREFIX
+from tests.harness.tls_clients import curl
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from lxdnode.node.tls.keypair import generate, save
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.certificates import pair_with_invalid_version
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

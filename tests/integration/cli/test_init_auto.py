@@ -10,7 +10,7 @@ from lxdnode.node.cli.init import init
 from tests.harness.block import loop_device
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
 from tests.harness.namespaces import run
-from tests.integration.conftest import PREFIX
+from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
 BTRFS = "--storage-backend=btrfs"

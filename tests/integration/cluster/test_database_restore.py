@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.cluster.test_recovery import ROOT_ALONE
-from tests.integration.conftest import POOL, PREFIX
+from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
 pytestmark = pytest.mark.slow
 

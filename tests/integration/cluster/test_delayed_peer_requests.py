@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
-from tests.integration.cluster.test_voter_selection import voters
-from tests.integration.conftest import PREFIX
+from tests.harness.membership import cluster, voters
+
+__all__ = ["cluster"]
 
 pytestmark = pytest.mark.slow
 
@@ -35,18 +36,6 @@ async def late(*arguments):
 {step} = late
 cli.main()
 """
-
-
-@pytest.fixture
-def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Three voters, created anew for each test."""
-    made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "c")
-    try:
-        made.start().form()
-        within(15, "all three vote", lambda: len(voters(made[1])) == 3)
-        yield made
-    finally:
-        made.stop()
 
 
 def _hold(member: Daemon, step: str, spared: str = "nothing") -> Path:

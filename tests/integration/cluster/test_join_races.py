@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, within
-from tests.integration.conftest import POOL, PREFIX
+from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
 

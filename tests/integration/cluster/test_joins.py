@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
-from tests.integration.conftest import POOL, host_of
+from tests.harness.membership import join_at_once, names, votes
+from tests.harness.servers import POOL, host_of
 
 pytestmark = pytest.mark.slow
 ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}
@@ -40,28 +41,6 @@ def eleven(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     yield from founded(directory / tmp_path.name[-8:], 11)
 
 
-def join_at_once(cluster: Cluster, joiners: list[Daemon]) -> None:
-    """Join servers concurrently and assert that all succeed."""
-    failures: list[str] = []
-
-    def join(joiner: Daemon) -> None:
-        try:
-            joiner.put("/1.0/cluster", cluster.join_request(joiner))
-        except (ApiError, OSError) as error:
-            failures.append(f"{joiner.name}: {error}")
-
-    threads = [threading.Thread(target=join, args=(joiner,)) for joiner in joiners]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert failures == []
-
-
-def names(member: Daemon) -> set[str]:
-    return {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
-
-
 def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
     join_at_once(eleven, eleven.members[1:])
     everybody = {member.name for member in eleven.members}
@@ -69,10 +48,6 @@ def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
         within(10, "everybody is seen", lambda member=member: names(member) == everybody)
         assert set(member.get("/1.0/storage-pools/default")["locations"]) == everybody
     within(15, "three vote", lambda: sum(votes(eleven[1])) == 3)
-
-
-def votes(member: Daemon) -> list[bool]:
-    return [one["database"] for one in member.get("/1.0/cluster/members?recursion=1")]
 
 
 @pytest.mark.parametrize("delay", [0.02, 0.1, 0.2, 0.3, 0.45])

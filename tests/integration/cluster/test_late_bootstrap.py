@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Cluster
-from tests.integration.conftest import PREFIX
+from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
 

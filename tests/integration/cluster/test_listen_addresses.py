@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import POOL, host_of
+from tests.harness.servers import POOL, host_of
 
 pytestmark = pytest.mark.slow
 

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 from macaroonbakery import bakery, checkers
 
+from tests.harness.candid_login import ask, cookie
 from tests.harness.crash.points import ROOT as SOURCES
 from tests.harness.crash.points import enable_tracing, is_dead, restart_if_crashed, set_crash_point
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.fakes import maas
 from tests.harness.images import unique_image
-from tests.integration.auth.test_candid import ask, cookie
-from tests.integration.conftest import PREFIX, host_of
+from tests.harness.servers import PREFIX, host_of
 
 pytestmark = pytest.mark.slow
 

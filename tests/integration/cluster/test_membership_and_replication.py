@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
-from tests.integration.conftest import POOL, host_of
+from tests.harness.servers import POOL, host_of
 
 
 def roles(member: Daemon) -> dict[str, bool]:

@@ -17,10 +17,9 @@ import pytest
 from tests.harness.crash.points import ROOT as SOURCES
 from tests.harness.crash.points import enable_tracing, is_dead, set_crash_point
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import BRIDGE, POOL, PROFILE
+from tests.harness.servers import BRIDGE, POOL, PROFILE, ROOT_ALONE
 
 pytestmark = pytest.mark.slow
-ROOT_ALONE = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
 
 
 @pytest.fixture

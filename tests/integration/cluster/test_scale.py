@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
-from tests.integration.cluster.test_joins import join_at_once, names, votes
-from tests.integration.conftest import POOL, host_of
+from tests.harness.membership import join_at_once, names, votes
+from tests.harness.servers import POOL, host_of
 
 pytestmark = pytest.mark.chaos
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import BRIDGE, POOL, PREFIX
+from tests.harness.servers import BRIDGE, POOL, PREFIX
 
 _HASTY = """
 from lxdnode.node import cli

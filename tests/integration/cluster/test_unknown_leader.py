@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
-from tests.integration.cluster.test_voter_selection import voters
-from tests.integration.conftest import PREFIX
+from tests.harness.membership import voters
+from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
 _NUMBERS = count()

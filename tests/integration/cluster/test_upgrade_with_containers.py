@@ -11,7 +11,7 @@ import pytest
 from tests.harness import versions
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

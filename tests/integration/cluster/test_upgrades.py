@@ -16,10 +16,10 @@ from lxdnode.node.tls.keypair import generate
 from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness import versions
+from tests.harness.crash.disk_faults import damage
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.harness.servers import POOL
 from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
-from tests.integration.conftest import POOL
-from tests.integration.faults.test_database_corruption_and_full_disk import damage
 
 pytestmark = pytest.mark.slow
 

@@ -3,13 +3,9 @@
 import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.membership import voters
 
 pytestmark = pytest.mark.slow
-
-
-def voters(member: Daemon) -> list[str]:
-    found: list[str] = member.get("/internal/cluster/status")["raft"]["voters"]
-    return found
 
 
 def silence(member: Daemon, other: Daemon) -> float:

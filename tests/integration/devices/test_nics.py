@@ -12,7 +12,7 @@ import pytest
 from tests.harness.containers import ContainerFactory, RunningContainer
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.echo import serve, talk
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

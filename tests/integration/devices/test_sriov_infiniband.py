@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.daemons import LXD_NODE, ApiError, Cluster, Daemon
 from tests.harness.namespaces import run
-from tests.integration.conftest import POOL, PREFIX, PROFILE, host_of
+from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
 ETHERNET = {"type": "nic", "nictype": "sriov", "parent": "card0", "name": "eth1"}
 INFINIBAND = {"type": "infiniband", "nictype": "physical", "parent": "ib0"}

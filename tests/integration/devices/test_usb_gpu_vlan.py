@@ -10,16 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Daemon, within
+from tests.harness.requirements import has_module
 
 CARDS = sorted(Path("/sys/bus/pci/devices").glob("*/drm/card*"))
-
-
-def has_module(name: str) -> bool:
-    """Return whether a kernel module can be loaded."""
-    try:
-        return subprocess.run(["modprobe", "--dry-run", name], capture_output=True).returncode == 0
-    except FileNotFoundError:
-        return False
 
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]

@@ -14,7 +14,7 @@ from lxdnode.node.storage.volumes import _RENAMES, _RenameIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from tests.harness.daemons import ApiError, Cluster, Daemon
-from tests.integration.conftest import PREFIX
+from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
 

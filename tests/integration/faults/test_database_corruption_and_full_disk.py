@@ -7,24 +7,16 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from lxdnode.raft.node import BARRIER_TIMEOUT
+from tests.harness.crash.disk_faults import damage, fill
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
-
-
-def damage(member: Daemon, kind: str) -> None:
-    """Flip one bit in a stopped member's newest Raft file of the given kind."""
-    path = max((member.directory / "raft").glob(f"{kind}-*"))
-    data = bytearray(path.read_bytes())
-    data[random.Random(7).randrange(len(data))] ^= 4
-    path.write_bytes(data)
 
 
 def digests(cluster: Cluster) -> set[str]:
@@ -84,18 +76,6 @@ def small(directory: Path) -> Iterator[Daemon]:
     finally:
         daemon.stop()
         run("umount", str(daemon.directory))
-
-
-def fill(member: Daemon) -> Path:
-    """Fill a member's disk and return the filler file."""
-    path = member.directory / "ballast"
-    with open(path, "wb", buffering=0) as file, suppress(OSError):
-        while True:
-            file.write(bytes(1 << 16))
-    with open(path, "ab", buffering=0) as file, suppress(OSError):
-        while True:
-            file.write(bytes(64))
-    return path
 
 
 def test_server_is_read_only_while_disk_is_full(small: Daemon) -> None:

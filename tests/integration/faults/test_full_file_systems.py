@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import POOL, PROFILE
+from tests.harness.servers import POOL, PROFILE
 
 pytestmark = pytest.mark.slow
 

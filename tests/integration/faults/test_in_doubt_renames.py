@@ -9,14 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Cluster, Daemon, UnixConnection, within
-from tests.integration.conftest import cluster_with_program
+from tests.harness.api_paths import VOLUMES
+from tests.harness.crash.quorum_loss import UNKNOWN, leading
+from tests.harness.daemons import Cluster, UnixConnection, within
+from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
 
-UNKNOWN = 5.5
-"""Seconds after which a commit has timed out."""
-VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 _WAITING = """
 import os, trio
 from lxdnode.drivers.storage.registry import find
@@ -35,14 +34,6 @@ cli.main()
 def slowed(directory: Path) -> Iterator[Cluster]:
     """Three members that pause after renaming a volume while the file DIRECTORY.renamed exists."""
     yield from cluster_with_program(_WAITING, directory, "w")
-
-
-def leading(cluster: Cluster) -> tuple[Daemon, list[Daemon]]:
-    """Wait for three voters and return the leader and the followers."""
-    members = "/1.0/cluster/members?recursion=1"
-    within(10, "all three vote", lambda: all(one["database"] for one in cluster[1].get(members)))
-    leader = cluster.leader()
-    return leader, [member for member in cluster.members if member is not leader]
 
 
 def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_fingerprint: str) -> None:

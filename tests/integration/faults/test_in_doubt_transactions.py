@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.api_paths import VOLUMES
+from tests.harness.crash.quorum_loss import QUORUM_LAUNCHER, UNKNOWN, Scene
 from tests.harness.daemons import Cluster, within
-from tests.integration.conftest import POOL, PREFIX
-from tests.integration.faults.test_in_doubt_renames import UNKNOWN, VOLUMES
-from tests.integration.faults.test_quorum_loss_during_operations import _PROGRAM, Scene
+from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +23,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members with two pools, whose transactions can be paused."""
     made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "u")
     for member in made.members:
-        member.program = [sys.executable, "-c", _PROGRAM]
+        member.program = [sys.executable, "-c", QUORUM_LAUNCHER]
     try:
         made.start().form(storage_pools=[POOL])[1].post(_POOLS, _OTHER)
         yield made

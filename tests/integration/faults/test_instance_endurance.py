@@ -10,44 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.linux.cgroup import detect
+from tests.harness.container_leaks import create, host_resources, is_clean
 from tests.harness.daemons import ApiError, Daemon, within
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
-
-
-def create(server: Daemon, name: str, fingerprint: str, **fields: object) -> None:
-    source = {"type": "image", "fingerprint": fingerprint}
-    server.post("/1.0/containers", {"name": name, "source": source} | fields)
-
-
-def host_resources(server: Daemon, name: str) -> set[str]:
-    """Return a container's resources on the host: processes, cgroups, mounts, device nodes and interfaces."""
-    found = set()
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            words = path.read_bytes()
-        except OSError:
-            continue
-        if words.startswith(b"[lxc monitor]") and f"{server.directory}/containers {name}".encode() in words:
-            found.add(f"process {path.parent.name}")
-    found |= {f"group {path}" for mount in detect().mounts() for path in mount.glob(f"lxd-node.*.{name}.*")}
-    pid = server.get("/1.0")["environment"]["server_pid"]
-    mounts = Path(f"/proc/{pid}/mounts").read_text().splitlines()
-    found |= {f"mount {line}" for line in mounts if f"/devices/{name}/" in line}
-    found |= {f"node {path}" for path in (server.directory / "devices" / name).glob("*.*")}
-    links = subprocess.run([*host_of(server).enter, "ip", "-o", "link"], capture_output=True, text=True, check=True)
-    if "vethkilled" in links.stdout:
-        found.add("interface")
-    return found
-
-
-def is_clean(server: Daemon, name: str) -> bool:
-    """Assert that a container has no resources on the host. Returns True, for use with `within`."""
-    found = host_resources(server, name)
-    assert not found, found
-    return True
 
 
 @pytest.fixture

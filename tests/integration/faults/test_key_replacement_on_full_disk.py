@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from lxdnode.node.tls import keypair
+from tests.harness.crash.disk_faults import fill
 from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.legacy_shared_key import OLDER
 from tests.harness.namespaces import run
-from tests.integration.auth.test_legacy_shared_key import OLDER
-from tests.integration.conftest import POOL, PREFIX
-from tests.integration.faults.test_database_corruption_and_full_disk import fill
+from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
 _PAGE = os.sysconf("SC_PAGE_SIZE")

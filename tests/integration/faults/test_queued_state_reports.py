@@ -10,9 +10,9 @@ from lxdnode.node.instances.running.status_writer import UNREPORTED, StatusRepor
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
+from tests.harness.crash.quorum_loss import Scene
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import POOL, cluster_with_program
-from tests.integration.faults.test_quorum_loss_during_operations import Scene
+from tests.harness.servers import POOL, cluster_with_program
 
 pytestmark = pytest.mark.slow
 

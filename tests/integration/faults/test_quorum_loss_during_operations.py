@@ -1,121 +1,27 @@
 """Multi-transaction operations finish without a restart after a quorum loss or a late commit."""
 
-import signal
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.harness.api_paths import VOLUMES
+from tests.harness.crash.quorum_loss import QUORUM_LAUNCHER, Scene
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.images import CONTAINERS
-from tests.integration.conftest import POOL, PROFILE, cluster_with_program
-from tests.integration.faults.test_in_doubt_renames import VOLUMES, leading
+from tests.harness.servers import POOL, PROFILE, cluster_with_program
 
 pytestmark = pytest.mark.slow
 
-_PROGRAM = """
-import os, pathlib, time, trio
-from lxdnode.drivers.errors import DriverError
-from lxdnode.node import cli
-from lxdnode.node.instances.records import expand
-from lxdnode.node.instances.running import preflight
-from lxdnode.node.storage.shared_pools import SharedPools
-from lxdnode.node.store.store import Store
-def flag(name):
-    return pathlib.Path(os.environ["LXD_DIR"] + "." + name)
-sync, transact = os.fdatasync, Store.transact
-def slow(descriptor):
-    while flag("slow").exists():
-        time.sleep(0.05)
-    sync(descriptor)
-async def held(self, rule, *, request, **more):
-    if flag("hold").exists() and request.startswith((due := flag("hold").read_text().split("\\n"))[0]):
-        flag("hold").write_text("\\n".join(due[1:] or ["held"]))
-        while not due[1:] and flag("hold").exists():
-            await trio.sleep(0.05)
-    return await transact(self, rule, request=request, **more)
-async def refuse(node, runner, id):
-    if "user.refused" in expand(node.store.view(), id).config:
-        raise DriverError("the host refuses")
-async def remove(self, pool):
-    print("what it stood on is removed:", pool.name, flush=True)
-os.fdatasync, Store.transact, preflight.check_next_start, SharedPools.remove = slow, held, refuse, remove
-cli.main()
-"""
 _REFUSED = {"config": {"user.refused": "yes"}}
 
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Three members whose syncs and transactions can be paused, and which fail to apply `user.refused`."""
-    yield from cluster_with_program(_PROGRAM, directory, "q")
-
-
-class Scene:
-    """Injects quorum faults into operations on `member`, the initial leader."""
-
-    def __init__(self, cluster: Cluster, fingerprint: str) -> None:
-        self.member, self._others = leading(cluster)
-        self._source = {"type": "image", "fingerprint": fingerprint}
-
-    def create(self, name: str, **more: Any) -> str:
-        self.member.post(f"{CONTAINERS}?target={self.member.name}", {"name": name, "source": self._source, **more})
-        return f"{CONTAINERS}/{name}"
-
-    def late(self, work: Callable[[], object]) -> None:
-        """Make the first transaction of `work` commit only after its client got "outcome unknown"."""
-        flags = [Path(f"{member.directory}.slow") for member in self._others]
-        for flag in flags:
-            flag.touch()
-        try:
-            with pytest.raises(ApiError, match="outcome unknown"):
-                work()
-        finally:
-            for flag in flags:
-                flag.unlink()
-        self._commit_all()
-
-    @contextmanager
-    def held(self, work: Callable[[], object], *requests: str) -> Iterator[None]:
-        """Start `work` and pause it before the last of the named transactions during the block."""
-        flag = Path(f"{self.member.directory}.hold")
-        flag.write_text("\n".join(requests))
-        with ThreadPoolExecutor() as threads:
-            threads.submit(work)
-            try:
-                within(20, "it has come that far", lambda: flag.read_text() == "held")
-                yield
-            finally:
-                flag.unlink(missing_ok=True)
-
-    @contextmanager
-    def alone(self) -> Iterator[None]:
-        """Suspend the other members during the block, which starts once the member knows it has no quorum."""
-        for member in self._others:
-            member.signal(signal.SIGSTOP)
-        try:
-            within(20, "it is alone", lambda: self.member.get("/internal/cluster/status")["missing"])
-            yield
-        finally:
-            for member in self._others:
-                member.signal(signal.SIGCONT)
-        self._commit_all()
-
-    def cut_off(self, work: Callable[[], object], *requests: str, meanwhile: Callable[[], object] = bool) -> None:
-        """Run `work` so that it has no quorum at the last of the named transactions."""
-        with self.held(work, *requests), self.alone():
-            Path(f"{self.member.directory}.hold").unlink()
-            time.sleep(1.5)
-            meanwhile()
-
-    def _commit_all(self) -> None:
-        post = self.member.post
-        within(20, "changes are committed", lambda: post("/1.0/profiles", {"name": str(time.time_ns())}) or True)
+    yield from cluster_with_program(QUORUM_LAUNCHER, directory, "q")
 
 
 @pytest.fixture

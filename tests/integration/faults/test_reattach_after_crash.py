@@ -22,7 +22,7 @@ from tests.harness.cgroups import cgroups_of
 from tests.harness.daemons import Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 URL = "/1.0/containers/c1"

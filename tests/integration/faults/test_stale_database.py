@@ -14,18 +14,17 @@ import pytest
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.tls import keypair
 from lxdnode.raft import recovery
-from lxdnode.raft.consensus.raw_node import IDLE_COMMIT
+from tests.harness.crash.paused_steps import PAUSING_LAUNCHER, at, follower, make, mark
+from tests.harness.crash.stale_database import URL, create, pid_of, start, unpersisted
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import cluster_with_program
-from tests.integration.faults.test_interrupted_work_races import _PLAYED, at, follower, make, mark
+from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
-URL = "/1.0/containers/c"
 
 
 @pytest.fixture(scope="module")
 def three(directory: Path) -> Iterator[Cluster]:
-    yield from cluster_with_program(_PLAYED, directory, "o")
+    yield from cluster_with_program(PAUSING_LAUNCHER, directory, "o")
 
 
 @pytest.fixture
@@ -39,35 +38,11 @@ def member(three: Cluster, image: bytes) -> Iterator[Daemon]:
     member.delete(URL)
 
 
-def create(member: Daemon, config: dict[str, str] | None = None) -> None:
-    source = {"type": "image", "fingerprint": member.get("/1.0/images")[0].rpartition("/")[2]}
-    member.post(f"/1.0/containers?target={member.name}", {"name": "c", "source": source, "config": config or {}})
-
-
-def start(member: Daemon) -> int:
-    member.put(f"{URL}/state", {"action": "start"})
-    return pid_of(member)
-
-
-def pid_of(member: Daemon) -> int:
-    return int(member.get(f"{URL}/state")["pid"])
-
-
 def runs(member: Daemon) -> bool:
     """Return whether an LXC monitor is running, regardless of what the daemon reports."""
     return (
         subprocess.run(["pgrep", "-f", rf"^\[lxc monitor\] {member.directory}/"], capture_output=True).returncode == 0
     )
-
-
-@contextmanager
-def unpersisted(three: Cluster, member: Daemon) -> Iterator[None]:
-    """Keep what is committed in the block off the member's disk, then kill all members."""
-    time.sleep(3 * IDLE_COMMIT)
-    with at(member, "stall"):
-        yield
-        for one in three.members:
-            one.kill()
 
 
 @contextmanager
@@ -221,7 +196,7 @@ def test_files_do_not_start_under_stale_namesake_record(three: Cluster, member: 
 
 def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Path, image: bytes) -> None:
     """The files are kept as orphans. An unprivileged container is adopted with its configuration."""
-    with closing(cluster_with_program(_PLAYED, directory, "r")) as made:
+    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "r")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
         member.post(f"/1.0/containers?target={member.name}", {"name": "plain", "source": {"type": "none"}})
@@ -240,7 +215,7 @@ def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Pa
 
 
 def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> None:
-    with closing(cluster_with_program(_PLAYED, directory, "t")) as made:
+    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "t")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
         member.post(f"/1.0/storage-pools/default/volumes?target={member.name}", {"name": "v", "type": "custom"})
@@ -266,7 +241,7 @@ def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> N
 
 def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path) -> None:
     with (
-        closing(cluster_with_program(_PLAYED, directory, "d")) as made,
+        closing(cluster_with_program(PAUSING_LAUNCHER, directory, "d")) as made,
         ThreadPoolExecutor() as pool,
         ExitStack() as removal,
     ):
@@ -285,7 +260,7 @@ def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path)
 
 
 def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, image: bytes) -> None:
-    with closing(cluster_with_program(_PLAYED, directory, "e")) as made:
+    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "e")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
         create(member)

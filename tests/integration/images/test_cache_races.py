@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.images import CONTAINERS, IMAGES, unique_image
-from tests.integration.conftest import POOL, PREFIX, PROFILE
+from tests.harness.servers import POOL, PREFIX, PROFILE
 
 _WAITING = """
 import os, trio

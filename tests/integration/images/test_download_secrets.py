@@ -4,8 +4,9 @@ import json
 
 import pytest
 
+from tests.harness.api_paths import IMAGES
 from tests.harness.daemons import Cluster
-from tests.integration.images.test_upload_and_export import IMAGES, untrusted_request
+from tests.harness.tls_clients import untrusted_request
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from tests.harness.images import (
     with_cleanup,
 )
 from tests.harness.namespaces import run
-from tests.integration.conftest import BRIDGE, POOL, PREFIX, PROFILE, host_of
+from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE, host_of
 
 pytestmark = pytest.mark.slow
 

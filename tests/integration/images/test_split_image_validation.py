@@ -9,7 +9,7 @@ import pytest
 from scripts import busybox
 from tests.harness.daemons import Daemon
 from tests.harness.images import CONTAINERS, IMAGES
-from tests.integration.images.test_upload_and_export import untrusted_request
+from tests.harness.tls_clients import untrusted_request
 
 pytestmark = pytest.mark.slow
 

@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 
 from scripts import busybox
+from tests.harness.api_paths import IMAGES
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
+from tests.harness.tls_clients import untrusted_request
 
 pytestmark = pytest.mark.slow
 
-IMAGES = "/1.0/images"
 MULTIPART = {"Content-Type": "multipart/form-data; boundary=XX"}
 
 
@@ -295,18 +296,6 @@ def test_corrupt_image_from_peer_is_rejected(cluster: Cluster) -> None:
 
 def _has(member: Daemon, fingerprint: str) -> bool:
     return (member.directory / "images" / fingerprint).exists()
-
-
-def untrusted_request(server: Daemon, path: str, *options: str) -> tuple[int, bytes]:
-    """Send a request as an untrusted client, with extra curl `options`, and return the status and body."""
-    assert server.host is not None
-    done = subprocess.run(
-        [*server.host.enter, "curl", "-sk", "-w", "%{http_code}", *options, f"https://{server.address}{path}"],
-        capture_output=True,
-        timeout=60,
-        check=True,
-    )
-    return int(done.stdout[-3:]), done.stdout[:-3]
 
 
 def test_untrusted_client_needs_public_image_or_secret(server: Daemon, image: bytes) -> None:

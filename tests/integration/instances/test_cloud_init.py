@@ -16,7 +16,7 @@ from lxdnode.node.instances.cloud_init import BATCH, INSTANCE_ID
 from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
 from tests.harness.debian import debian_with_cloud_init
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

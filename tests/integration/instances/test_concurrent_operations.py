@@ -28,7 +28,7 @@ from tests.harness.daemons import (
 )
 from tests.harness.epoll import stale_registrations
 from tests.harness.gated_daemon import BTRFS_SNAPSHOT, closed_gate
-from tests.integration.conftest import POOL, PREFIX, PROFILE, host_of
+from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
 pytestmark = pytest.mark.slow
 URL = "/1.0/instances/c1"

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from tests.harness.daemons import Cluster
-from tests.integration.conftest import POOL, PREFIX
+from tests.harness.servers import POOL, PREFIX
 
 
 def test_containers_do_not_inherit_daemon_umask(directory: Path, image: bytes) -> None:

@@ -20,7 +20,7 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from lxdnode.node.tls.keypair import generate, save
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 
 @pytest.fixture(scope="module")

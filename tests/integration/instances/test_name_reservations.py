@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import cluster_with_program
+from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
 

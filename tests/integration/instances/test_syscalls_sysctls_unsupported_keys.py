@@ -13,7 +13,7 @@ import yaml
 
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

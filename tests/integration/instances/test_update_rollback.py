@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import POOL, PREFIX, PROFILE
+from tests.harness.servers import POOL, PREFIX, PROFILE
 
 _REFUSING = """
 import trio

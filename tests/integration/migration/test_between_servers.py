@@ -6,7 +6,6 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,17 +15,11 @@ from lxdnode.node.migration.messages import Header, encode_header
 from tests.harness.daemons import PASSWORD, ApiError, Daemon, within
 from tests.harness.fakes.migration_peer import operation_websockets
 from tests.harness.monitor import Monitor
-from tests.harness.workloads.criu_counter import without_criu
-from tests.integration.conftest import server_pair
+from tests.harness.servers import pair
+
+__all__ = ["pair"]
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
-    """Two servers without CRIU."""
-    with server_pair(directory, image, without_criu()) as made:
-        yield made
 
 
 async def stall(sink: Daemon, made: dict[str, Any], meanwhile: Callable[[], object]) -> None:

@@ -10,7 +10,7 @@ import pytest
 from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Cluster, Daemon
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, within
-from tests.integration.conftest import cluster_with_program
+from tests.harness.servers import cluster_with_program
 
 _SLOW = """
 import os, time

@@ -1,36 +1,19 @@
 """Live migration of containers between two servers with CRIU."""
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 from tests.harness.daemons import Daemon, within
+from tests.harness.live_migration import counter, pair
 from tests.harness.namespaces import run
+from tests.harness.servers import host_of
 from tests.harness.workloads.criu_counter import Counter, requires_criu
-from tests.integration.conftest import host_of, server_pair
+
+__all__ = ["counter", "pair"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
-
-
-@pytest.fixture(scope="module")
-def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
-    """Two servers with CRIU."""
-    with server_pair(directory, image, {}) as made:
-        yield made
-
-
-@pytest.fixture
-def counter(pair: tuple[Daemon, Daemon]) -> Iterator[Counter]:
-    """A running counter container on the first server."""
-    pair[0].lxc("init", "bb", "c")
-    made = Counter(pair[0], "c")
-    made.start()
-    yield made
-    for server in pair:
-        server.lxc("delete", "--force", "c", check=False)
 
 
 @pytest.mark.parametrize("mode", ["pull", "push", "relay"])

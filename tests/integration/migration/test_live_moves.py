@@ -13,8 +13,8 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
+from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE, host_of
 from tests.harness.workloads.criu_counter import Counter, requires_criu, requires_dirty_tracking
-from tests.integration.conftest import BRIDGE, POOL, PREFIX, PROFILE, host_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
 

@@ -7,24 +7,11 @@ from typing import Any
 
 import pytest
 
+from tests.harness.api_paths import NETWORKS
+from tests.harness.bridges import QUIET, inside, links
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
-
-NETWORKS = "/1.0/networks"
-QUIET = {"ipv4.address": "none", "ipv6.address": "none"}
-"""Configuration of a bridge without addresses, which is quick to create."""
-
-
-def inside(member: Daemon, *argv: str) -> str:
-    """Run a command in a member's network namespace."""
-    assert member.host is not None
-    return run("nsenter", f"--net=/run/netns/{member.host.namespace}", *argv)
-
-
-def links(member: Daemon) -> set[str]:
-    return {link["ifname"] for link in json.loads(inside(member, "ip", "-j", "link"))}
 
 
 def addresses(member: Daemon, name: str) -> set[str]:

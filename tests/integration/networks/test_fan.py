@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 NETWORKS = "/1.0/networks"
 FAN = {"bridge.mode": "fan", "fan.underlay_subnet": "10.94.0.0/24"}

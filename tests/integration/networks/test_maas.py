@@ -8,7 +8,7 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.fakes import maas
 from tests.harness.fakes.maas import FakeMaas
-from tests.integration.conftest import host_of
+from tests.harness.servers import host_of
 
 AWAY = "Can't perform the operation because MAAS is currently unavailable"
 KEYS = ("maas.api.url", "maas.api.key")

@@ -12,8 +12,8 @@ from tests.harness.containers import ContainerFactory, RunningContainer, contain
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.openvswitch import OpenVSwitch
-from tests.integration.conftest import POOL, PREFIX, PROFILE, host_of
-from tests.integration.devices.test_usb_gpu_vlan import has_module
+from tests.harness.requirements import has_module
+from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
 pytestmark = pytest.mark.lab
 NETWORK = "/1.0/networks/lxdbr0"

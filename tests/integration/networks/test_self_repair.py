@@ -6,8 +6,9 @@ import time
 
 import pytest
 
+from tests.harness.api_paths import NETWORKS
+from tests.harness.bridges import QUIET, inside, links
 from tests.harness.daemons import Daemon, within
-from tests.integration.networks.test_bridges import NETWORKS, QUIET, inside, links
 
 pytestmark = pytest.mark.slow
 

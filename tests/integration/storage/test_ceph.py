@@ -13,7 +13,7 @@ from tests.harness.ceph import Ceph
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.pools import C1, check_restore_after_restart, create, read, start, write
 from tests.harness.requirements import require_ceph
-from tests.integration.conftest import PREFIX, _import_image
+from tests.harness.servers import PREFIX, _import_image
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -10,7 +10,7 @@ from tests.harness.cgroups import cgroups_of
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.pools import C1, check_restore_after_restart, create, read, start, temporary_pool, write
 from tests.harness.requirements import require_thin_pools
-from tests.integration.conftest import PREFIX
+from tests.harness.servers import PREFIX
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Cluster, Daemon
-from tests.integration.conftest import BRIDGE, POOL, PROFILE
+from tests.harness.servers import BRIDGE, POOL, PROFILE
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.integration.conftest import POOL, PREFIX
+from tests.harness.servers import POOL, PREFIX
 
 _WAITING = """
 import os, trio

@@ -10,7 +10,7 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.pools import C1, check_restore_after_restart, create, read, start, temporary_pool, write
 from tests.harness.requirements import require_zfs
-from tests.integration.conftest import BRIDGE, POOL, PREFIX, PROFILE
+from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

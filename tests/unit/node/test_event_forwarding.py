@@ -10,9 +10,9 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection
 
 from lxdnode.node.operations import event_forwarding
+from tests.harness.fakes.websocket_frames import BEGIN, EMPTY
 from tests.harness.inprocess_api import cluster
 from tests.harness.raft.cluster import within
-from tests.unit.node.test_websocket_client import BEGIN, EMPTY
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import allocations
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import expand
-from tests.unit.node.test_containers_db import ContainerDatabase
+from tests.harness.fakes.container_db import ContainerDatabase
 
 MAC = "00:16:3e:00:00:01"
 NIC = {"type": "nic", "network": "br0", "hwaddr": MAC}

@@ -12,7 +12,7 @@ from lxdnode.node.instances.records import expand
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.instance_keys import validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
-from tests.unit.node.test_containers_db import ContainerDatabase
+from tests.harness.fakes.container_db import ContainerDatabase
 
 MACVLAN = {"type": "nic", "nictype": "macvlan", "parent": "eth0"}
 FILTER = {"security.mac_filtering": "true"}

@@ -12,10 +12,9 @@ from wsproto.events import AcceptConnection
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.websocket_client import upgrade
 from lxdnode.node.migration.dial import ClientWebsocket, open_member_websocket
+from tests.harness.fakes.websocket_frames import BEGIN, EMPTY, END, ONE_BYTE
 from tests.harness.task_steps import measure_steps
 
-BEGIN, EMPTY, ONE_BYTE, END = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x"
-"""Frames of a fragmented binary message."""
 PING, PONG = b"\x89\x00", b"\x8a\x00"
 
 

@@ -13,29 +13,17 @@ from lxdnode.raft.storage import snapshot_file, wal
 from lxdnode.raft.storage.compaction import Limits
 from lxdnode.raft.storage.disk import Directory
 from lxdnode.raft.storage.framing import SECTOR, CorruptionError, frame, is_torn, payload_at
-from lxdnode.raft.storage.log import Identity, LogEntry, RaftLog, SegmentHeader
+from lxdnode.raft.storage.log import Identity, LogEntry, RaftLog
 from lxdnode.raft.storage.snapshot_file import SnapshotHeader
 from tests.harness.raft.fake_disk import MemoryDisk
 from tests.harness.raft.scripted_peers import ScriptedMember, entry
 from tests.harness.raft.transactions import transaction
-
-HEAD = SegmentHeader(Identity("c", 1, 1), 1, 0, Members((1, 2, 3)), 0, None)
-
-
-def _written(disk: MemoryDisk | Directory, entries: int = 5) -> tuple[RaftLog, wal.WriteAheadLog]:
-    files = wal.WriteAheadLog.create(disk, HEAD)
-    journal = RaftLog(HEAD)
-    journal.setCurrentTerm(3, 2)
-    for index in range(2, entries + 2):
-        journal.add(*entry(index, 3))
-        files.write(journal.take_batch())
-        journal.mark_durable()
-    return journal, files
+from tests.harness.raft.wal_files import HEAD, write_log
 
 
 def test_log_round_trips_through_files(tmp_path: Path) -> None:
     disk = Directory(tmp_path)
-    written, _ = _written(disk)
+    written, _ = write_log(disk)
     disk.close()
     disk = Directory(tmp_path)
     read, _ = wal.load(disk)
@@ -46,7 +34,7 @@ def test_log_round_trips_through_files(tmp_path: Path) -> None:
 
 def test_log_truncated_at_any_byte_of_last_record_opens() -> None:
     disk = MemoryDisk(random.Random(1))
-    journal, files = _written(disk)
+    journal, files = write_log(disk)
     before = disk.size("journal-00000001")
     journal.truncate_from(5)
     journal.add(*entry(5, 4, transaction(State(), 1, writes=(Put("t", "", "n", b"value"),))))
@@ -68,7 +56,7 @@ def test_log_truncated_at_any_byte_of_last_record_opens() -> None:
 
 def test_corruption_before_last_record_is_detected() -> None:
     disk = MemoryDisk(random.Random(1))
-    _written(disk)
+    write_log(disk)
     whole = disk.read("journal-00000001")
     last = whole.rindex(b"lxr1")
     for position in range(0, last, 7):
