@@ -1,35 +1,30 @@
-"""The Quart application: routing, authorization, concurrency limits, CORS and JSON error responses."""
+"""The Quart application: blueprints, the authorization hook, error handlers, CORS and request logging."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Iterable
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
+import quart
 import structlog
 import trio
-from quart import websocket
-from quart.utils import encode_headers
-from quart.wrappers import Response
-from quart.wrappers.response import DataBody
+from quart.globals import websocket_ctx
+from quart.wrappers import BaseRequestWebsocket, Request, Response
 from quart_trio import QuartTrio
-from quart_trio.asgi import TrioASGIHTTPConnection
 from quart_trio.wrappers import TrioResponse
-from werkzeug.exceptions import HTTPException, MethodNotAllowed
+from werkzeug.exceptions import HTTPException, InternalServerError, MethodNotAllowed, NotFound
 
 from lxdnode.api import responses, routes
-from lxdnode.api.auth import RequestLimiter, authorize, identify
+from lxdnode.api.auth import RequestLimiter, authorize
 from lxdnode.api.forward import Forward, OnOtherMember, forward, relay
 from lxdnode.api.member_connections import ConnectionPool
-from lxdnode.api.request import ApiRequest, Body, form
-from lxdnode.api.route import Route
-from lxdnode.api.server.websockets import Socket, WebsocketConnection
+from lxdnode.api.request import SCOPE_KEY, ApiRequest, body_length, form
+from lxdnode.api.route import ANY, METHODS, ApiBlueprint, Route
+from lxdnode.api.server.adapter import HTTPConnection, WebsocketConnection
+from lxdnode.api.server.websockets import Socket
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.services import Services
-from lxdnode.node.trio_util import run_until, unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
-T = TypeVar("T")
-METHODS = ("GET", "PUT", "POST", "DELETE", "PATCH")
-ANY = "ANY"
 _FORM = "application/x-www-form-urlencoded"
 _FORM_SIZES = range(1, 64 * 2**10)
 """Body sizes that are parsed as a form. Larger ones are files: curl labels every body as a form."""
@@ -40,284 +35,245 @@ _CORS = (
 )
 
 
-class HTTPRequest(TrioASGIHTTPConnection):
-    """Handles one HTTP request in its connection's task.
+class _ForwardingConnection(HTTPConnection):
+    """ASGI handler that replaces a `Forward` response with the response of the member that it names."""
 
-    The handler reads the body on demand, so no feeder task is needed and TCP applies backpressure to fast clients.
-    """
-
-    async def __call__(self, receive: Any, send: Any) -> None:
+    async def respond(self, request: Request, send: Any) -> Any:
+        """Dispatch a request, and do so again after a read barrier if the other member does not own the object."""
         app = cast(App, self.app)
-        scope = cast(dict[str, Any], self.scope)
-        headers = scope["lxdnode.headers"]
-        scope["lxdnode.body"] = Body(receive, _length(headers))
-        scope["lxdnode.receive"] = receive
-        if scope["method"] == "OPTIONS":
-            response: Any = TrioResponse(b"", 200)
-            del response.headers["Content-Type"]
-        else:
-            response = await self._dispatch(app, scope, receive, send)
-        if response is not None:
-            app.add_cors_headers(scope["path"], headers, response)
-            await self._send_response(send, response)
-
-    async def _send_response(self, send: Any, response: Any) -> None:
-        """Send a response, using a single body message if the body is already in memory."""
-        if isinstance(response.response, DataBody):
-            headers = encode_headers(response.headers)
-            await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
-            await send({"type": "http.response.body", "body": response.response.data})
-        else:
-            await super()._send_response(send, response)
-
-    async def _dispatch(self, app: "App", scope: dict[str, Any], receive: Any, send: Any) -> Any:
-        """Handle a request locally or forward it. Return the response, or None if another member's was relayed.
-
-        If the target member replies that it does not own the object, the handler is run again after a read barrier.
-        """
-        response = await app.handle(scope)
+        response = await app.handle_request(request)
         for last in (False, True):
             if not isinstance(response, Forward):
-                return response
-            relaying = partial(relay, app.links, response, scope, send, last)
+                break
             try:
-                # A GET is cancelled if its client disconnects. Other requests run to completion.
-                is_read = scope["method"] == "GET"
-                if is_read and not scope["lxdnode.body"].is_empty:
-                    # Ansible sends a body with every request, and only one task at a time can read the connection.
-                    await response.call.body(response.call.limit)
-                if await (app.while_connected(relaying, receive) if is_read else relaying()) is not False:
+                if await self._relay(app, response, send, last):
                     return None
             except NodeError as error:
-                return responses.failure(error, response.call.request)
+                async with app.request_context(request):
+                    return await app.finalize_request(await app.handle_user_exception(error))
             await app.node.store.barrier()
-            response = await app.handle(scope)
+            response = await app.handle_request(request)
         return response
+
+    async def _relay(self, app: "App", response: Forward, send: Any, last: bool) -> bool:
+        """Relay a request, and return False if it must be dispatched again. Only a GET ends when its client leaves."""
+        request, scope = response.request, cast(dict[str, Any], self.scope)
+        relaying = partial(relay, app.links, response, scope, send, last)
+        if request.method != "GET":
+            return await relaying()
+        if not scope["lxdnode.body"].is_empty:
+            # Ansible sends a body with every request, and only one task at a time can read the connection.
+            await request.body(request.limit)
+        return await request.while_connected(relaying) is not False
 
 
 class App(QuartTrio):
-    """The REST API application of one member. `fast_routes` holds the fast-path routes, which need no task of their
-    own.
-    """
+    """The REST API application of one member."""
 
-    asgi_http_class = HTTPRequest
+    asgi_http_class = _ForwardingConnection
     asgi_websocket_class = WebsocketConnection
 
-    def __init__(self, parts: Services, declarations: list[Route]) -> None:
+    def __init__(self, services: Services, blueprints: Iterable[ApiBlueprint]) -> None:
         super().__init__("lxdnode.api", static_folder=None)
-        self.parts = parts
-        self.node = parts.node
-        self._slots = RequestLimiter()
-        self.links = ConnectionPool(parts.node, self._slots)
+        self.services = services
+        self.node = services.node
+        self.limiter = RequestLimiter()
+        self.links = ConnectionPool(services.node, self.limiter)
         self.shutting_down = trio.Event()
         """Set at daemon shutdown, to cancel long-running requests."""
-        self.declarations = declarations
-        self.fast_routes = {one.path.encode(): one for one in declarations if one.hot}
         self.untrusted_turn = trio.Lock()
         """Lock that untrusted clients acquire before each request.
 
         It changes hands once per event loop iteration, which spreads a burst of requests over many iterations.
         """
+        self.routes: dict[str, Route] = {}
+        """Route declarations by endpoint name."""
         self.url_map.merge_slashes = False
         self.config.update(MAX_CONTENT_LENGTH=None, BODY_TIMEOUT=None, RESPONSE_TIMEOUT=None)
-        for one in declarations:
-            self._register(one)
-        self._paths = self.url_map.bind("")
-        self.register_error_handler(HTTPException, self._refuse_socket)
+        for blueprint in blueprints:
+            self.register_blueprint(blueprint)
+            self.routes |= blueprint.routes
 
-    def _register(self, route: Route) -> None:
-        methods = [*METHODS, "HEAD"] if route.method == ANY else [route.method]
-        view: Any = partial(self._socket if route.websocket else self._handle_route, route)
-        self.add_url_rule(
-            route.path,
-            f"{route.method} {route.path}",
-            view,
-            methods=None if route.websocket else methods,
-            websocket=route.websocket,
-            provide_automatic_options=False,
-        )
+        self.before_request(_handle_preflight)
+        self.before_request(_before_request)
+        self.before_websocket(_before_websocket)
+        self.after_request(_add_cors_headers)
+        self.after_request(_mark_stale)
+        self.after_request(_log_request)
+        self.register_error_handler(OnOtherMember, _forward_to_owner)
+        self.register_error_handler(MethodNotAllowed, _handle_unsupported_method)
+        self.register_error_handler(HTTPException, _handle_http_error)
+        self.register_error_handler(Exception, _handle_error)
 
-    def make_request(self, scope: Mapping[str, Any], arguments: Mapping[str, str]) -> ApiRequest:
-        """Authenticate the request in an ASGI scope, and return the request object for its handler."""
-        headers: Mapping[str, str] = scope["lxdnode.headers"]
-        caller = identify(self.node.trust, scope["state"]["peer"], headers)
-        return ApiRequest(
-            self.parts,
-            caller,
-            scope.get("method", "GET"),
-            scope["path"],
-            scope["query_string"],
-            headers,
-            scope["lxdnode.body"],
-            arguments,
-        )
 
-    def handle_fast(self, route: Route, scope: dict[str, Any]) -> Response:
-        """Handle a request for a fast-path route synchronously."""
-        call = self.make_request(scope, {})
-        try:
-            authorize(call.caller, call.headers, route.guest)
-            response = cast(Response, route.handler(call))
-        except Exception as error:
-            response = responses.failure(error, call.request)
-        logger.debug("request answered", request=call.request, author=call.caller.author, status=response.status_code)
-        self.add_cors_headers(call.path, call.headers, response)
-        return response
+def create_app(services: Services) -> App:
+    """Create the API application with all routes, backed by the daemon's services."""
+    return App(services, routes.BLUEPRINTS)
 
-    async def handle(self, scope: dict[str, Any]) -> Response:
-        """Route and handle a non-websocket request, bypassing Quart's request contexts and signals."""
-        try:
-            with unwrap_exception_groups():
-                endpoint, arguments = self._paths.match(scope["path"], scope["method"])
-                view = cast(Callable[..., Awaitable[Response]], self.view_functions[endpoint])
-                return await view(scope, arguments)
-        except HTTPException as error:
-            return self._refuse(scope, error)
-        except Exception as error:
-            return responses.failure(error, f"{scope['method']} {scope['path']}")
 
-    async def _handle_route(self, route: Route, scope: dict[str, Any], arguments: Mapping[str, str]) -> Response:
-        """Authorize a request, validate it, and run its handler, converting exceptions to error responses."""
-        call, begun, why = self.make_request(scope, arguments), trio.current_time(), ""
-        scope["lxdnode.body"].is_authorized = partial(self.node.trust.may_proceed, call.caller)
-        try:
-            if route.method != ANY and (refused := await self._precheck(route, call)):
-                return refused
-            if call.headers.get("content-type", "").startswith(_FORM) and _length(call.headers) in _FORM_SIZES:
-                call.form = form(await call.body()) or {}
-            call.check_project()
-            response = await self._run(route, call, scope["lxdnode.receive"])
-        except OnOtherMember as elsewhere:
-            response = forward(call, elsewhere.member)
-        except Exception as error:
-            response, why = responses.failure(error, call.request), error_message(first_exception(error))
-        if not isinstance(response, Forward):  # A forwarded request is logged by the member that handles it.
-            _log_request(call, scope["raw_path"].decode("ascii"), response, trio.current_time() - begun, why)
-        if call.stale is None or (route.method != "GET" and response.status_code < 400):
-            return response  # The read was confirmed, or Raft validated the write's preconditions.
-        return responses.mark_stale(response, call.stale)
+current_app = cast(App, quart.current_app)
 
-    async def _precheck(self, route: Route, call: ApiRequest) -> Response | None:
-        """Check a request's authorization, method and headers. Return an early response, or None to proceed.
 
-        Raises:
-            Forbidden: The caller is not authorized.
-            Invalid: The request uses a header that is not allowed for this caller or route.
-        """
-        is_known = call.caller.trusted or route.invited(call)
-        try:
-            authorize(call.caller, call.headers, route.guest or is_known)
-        except Forbidden:
-            if not self.node.logins.applies_to(call.headers):
-                raise
-            return responses.login(*await self.node.logins.challenge(call.headers))
-        if call.method == "HEAD":
-            return _unknown_method("HEAD")
-        if not is_known and "transfer-encoding" in call.headers:
-            raise Invalid("Chunked request bodies are accepted only from trusted clients: send a Content-Length header")
-        if call.method != "GET" and not route.once and call.transaction:
-            raise Invalid(
-                f"Nothing was changed now: {call.request} does not support X-LXD-Node-Transaction and would "
-                "be executed again. Check whether it already took effect, and if not, retry without the "
-                "header"
-            )
+def _scope() -> dict[str, Any]:
+    """Return the ASGI scope of the HTTP request or websocket that is being dispatched."""
+    return cast(dict[str, Any], quart.websocket.scope if quart.has_websocket_context() else quart.request.scope)
+
+
+# Before the handler.
+
+
+async def _handle_preflight() -> Response | None:
+    """Respond to an OPTIONS request for any path. Browsers send these without credentials."""
+    if quart.request.method != "OPTIONS":
         return None
-
-    async def _run(self, route: Route, call: ApiRequest, receive: Any) -> Response:
-        if route.hot:
-            return cast(Response, route.handler(call))
-        if route.long:
-            response = await self.while_connected(partial(route.handler, call), receive)
-            return response or responses.error(503, "the daemon is shutting down")
-        async with self._slots.acquire(call.caller) as slot:
-            if not self.node.trust.may_proceed(call.caller):  # Trust may have been revoked while waiting.
-                raise Forbidden
-            call.attach_slot(slot)
-            return cast(Response, await route.handler(call))
-
-    async def while_connected(self, function: Callable[[], Awaitable[T]], receive: Any) -> T | None:
-        """Run `function` and return its result, or return None if the client disconnects or the daemon stops first."""
-
-        async def gone() -> None:
-            while (await receive())["type"] != "http.disconnect":
-                pass
-
-        return await run_until(function, gone, self.shutting_down.wait)
-
-    async def _socket(self, route: Route, **arguments: str) -> Response | None:
-        """Run a websocket route's handler. Errors become HTTP responses until the websocket has been accepted."""
-        call = self.make_request(cast(dict[str, Any], websocket.scope), arguments)
-        try:
-            authorize(call.caller, call.headers, route.guest)
-            call.socket = Socket(websocket._get_current_object())  # type: ignore[attr-defined]
-            if trusted := self.node.trust.authenticate(call.caller.peer, call.headers):
-                call.socket.require_trust(trusted)  # The client may have become trusted since it connected.
-            return cast(Response | None, await route.handler(call))
-        except Exception as error:
-            response = responses.failure(error, call.request)
-            if call.socket is not None and call.socket.accepted:
-                await call.socket.close(1011)
-                return None
-            return response
-
-    async def _refuse_socket(self, error: HTTPException) -> Response:
-        return self._refuse(cast(dict[str, Any], websocket.scope), error)
-
-    def _refuse(self, scope: dict[str, Any], error: HTTPException) -> Response:
-        """Return the error for a request without a handler: 404 for an unknown path, 501 for an unsupported method."""
-        method = scope.get("method", "GET")
-        if not isinstance(error, MethodNotAllowed):
-            if error.code == 404:
-                return responses.error(404, "not found")
-            return responses.error(error.code or 500, error.description or error.name)
-        call = self.make_request(scope, {})
-        if not call.caller.trusted:
-            return responses.error(403, "not authorized")
-        return responses.error(501, "not implemented") if method in METHODS else _unknown_method(method)
-
-    async def handle_exception(self, error: Exception) -> Response:
-        """Return an error response for an exception raised outside any handler."""
-        return responses.failure(error, "request")
-
-    def add_cors_headers(self, path: str, headers: Mapping[str, str], response: Any) -> None:
-        """Add the configured CORS headers to a response, except on /internal paths."""
-        if path.startswith("/internal"):
-            return
-        settings = self.node.settings
-        if "origin" in headers and settings.get("core.https_allowed_origin"):
-            for name, key in _CORS:
-                if value := settings.get(key):
-                    response.headers[name] = value
-        if settings.flag("core.https_allowed_credentials"):
-            response.headers["Access-Control-Allow-Credentials"] = "true"
+    response = TrioResponse(b"", 200)
+    del response.headers["Content-Type"]
+    return response
 
 
-def _log_request(call: ApiRequest, path: str, response: Response, seconds: float, why: str) -> None:
-    """Log a finished request: changes at info level, status 500 as a warning, and everything else at debug level.
+async def _before_request() -> Response | None:
+    return await _admit(quart.request)
 
-    Requests that start an operation are logged when the operation ends. `path` must still be percent-encoded, so that
-    it has no control characters.
+
+async def _before_websocket() -> Response | None:
+    return await _admit(quart.websocket)
+
+
+async def _admit(incoming: BaseRequestWebsocket) -> Response | None:
+    """Authenticate, authorize and validate an HTTP request or websocket. No handler runs without this step.
+
+    Returns:
+        A response to send instead of running the handler, or None to proceed.
+
+    Raises:
+        Forbidden: The caller is not authorized.
+        Invalid: The request uses a header that is not allowed for this caller or route.
+        NotFound: The request is for an unknown project.
     """
-    summary = {"author": call.caller.author, "request": f"{call.method} {path}", "seconds": round(seconds, 3)}
-    status = response.status_code
-    if call.method in ("GET", "HEAD") or status == 202 or path.startswith("/internal/"):
+    app, scope = current_app, cast(dict[str, Any], incoming.scope)
+    request = ApiRequest(app.services, scope, incoming.view_args or {}, app.limiter, app.shutting_down)
+    scope[SCOPE_KEY] = request
+    if incoming.endpoint is None:
+        return None  # Quart raises the routing error next.
+    route = app.routes[incoming.endpoint]
+    if route.method != ANY and (response := await _check_access(route, request)):
+        return response
+    if request.headers.get("content-type", "").startswith(_FORM) and body_length(request.headers) in _FORM_SIZES:
+        request.form = form(await request.body()) or {}
+    request.check_project()
+    if route.websocket:
+        request.socket = Socket(websocket_ctx.websocket)
+        if trusted := request.node.trust.authenticate(request.caller.peer, request.headers):
+            request.socket.require_trust(trusted)  # The client may have become trusted since it connected.
+    return None
+
+
+async def _check_access(route: Route, request: ApiRequest) -> Response | None:
+    """Check a request's authorization, method and headers. Return an early response, or None to proceed."""
+    is_known = request.caller.trusted or route.allow_if(request)
+    try:
+        authorize(request.caller, request.headers, route.allow_untrusted or is_known)
+    except Forbidden:
+        if route.websocket or not request.node.logins.applies_to(request.headers):
+            raise
+        return responses.login(*await request.node.logins.challenge(request.headers))
+    if request.method == "HEAD":
+        return _unknown_method("HEAD")
+    if not is_known and "transfer-encoding" in request.headers:
+        raise Invalid("Chunked request bodies are accepted only from trusted clients: send a Content-Length header")
+    if request.method != "GET" and not route.idempotent and request.transaction:
+        raise Invalid(
+            f"Nothing was changed now: {request.description} does not support X-LXD-Node-Transaction and would "
+            "be executed again. Check whether it already took effect, and if not, retry without the header"
+        )
+    return None
+
+
+# After the handler.
+
+
+async def _add_cors_headers(response: Response) -> Response:
+    """Add the configured CORS headers to a response, except on /internal paths."""
+    if quart.request.path.startswith("/internal"):
+        return response
+    settings = current_app.node.settings
+    if "origin" in quart.request.headers and settings.get("core.https_allowed_origin"):
+        for name, key in _CORS:
+            if value := settings.get(key):
+                response.headers[name] = value
+    if settings.flag("core.https_allowed_credentials"):
+        response.headers["Access-Control-Allow-Credentials"] = "true"
+    return response
+
+
+async def _mark_stale(response: Response) -> Response:
+    """Mark a response as stale if its read barrier timed out, unless Raft has validated it as a successful write."""
+    request: ApiRequest | None = _scope().get(SCOPE_KEY)
+    if request is None or request.stale is None or (request.method != "GET" and response.status_code < 400):
+        return response
+    return responses.mark_stale(response, request.stale)
+
+
+async def _log_request(response: Response) -> Response:
+    """Log a routed request: changes at info level, status 500 as a warning, and everything else at debug level.
+
+    A request that starts an operation is logged when the operation ends, and a forwarded one by the other member.
+    """
+    scope = _scope()
+    request: ApiRequest | None = scope.get(SCOPE_KEY)
+    if request is None or quart.request.endpoint is None or isinstance(response, Forward):
+        return response
+    path, status = scope["raw_path"].decode("ascii"), response.status_code  # Still encoded: no control characters.
+    seconds = round(trio.current_time() - request.started_at, 3)
+    summary = {"author": request.caller.author, "request": f"{request.method} {path}", "seconds": seconds}
+    if request.method in ("GET", "HEAD") or status in (202, 401) or path.startswith("/internal/"):
         logger.debug("request answered", status=status, **summary)
     elif status < 400:
         logger.info("request done", **summary)
     else:
-        tell = logger.warning if status == 500 else logger.info
-        tell("request refused", **summary, status=status, why=why)
+        log = logger.warning if status == 500 else logger.info
+        log("request refused", **summary, status=status, why=request.error)
+    return response
 
 
-def create_app(parts: Services) -> App:
-    """Create the API application with all routes, backed by the daemon's services."""
-    return App(parts, routes.declarations())
+# Error handlers.
+
+
+async def _forward_to_owner(error: OnOtherMember) -> Response:
+    request: ApiRequest = _scope()[SCOPE_KEY]
+    if request.socket is not None:  # Only an operation's websockets are tunneled, before they are dispatched.
+        return cast(Response, await _handle_error(error))
+    return forward(request, error.member)
+
+
+async def _handle_unsupported_method(_error: MethodNotAllowed) -> Response:
+    """Respond as LXD does: trust is checked first, and a standard method that the path lacks gives 501."""
+    request: ApiRequest = _scope()[SCOPE_KEY]
+    if not request.caller.trusted:
+        return responses.error(403, "not authorized")
+    return responses.error(501, "not implemented") if request.method in METHODS else _unknown_method(request.method)
+
+
+async def _handle_http_error(error: HTTPException) -> Any:
+    """Convert an error raised by Quart or Werkzeug to LXD's error format."""
+    if isinstance(error, InternalServerError) and isinstance(error.original_exception, Exception):
+        return await _handle_error(error.original_exception)
+    message = "not found" if isinstance(error, NotFound) else error.description or error.name
+    return responses.error(error.code or 500, message)
+
+
+async def _handle_error(error: Exception) -> Any:
+    """Convert an exception to an error response, or close the websocket if it has already been accepted."""
+    scope = _scope()
+    response = responses.failure(error, f"{scope.get('method', 'GET')} {scope['path']}")
+    request: ApiRequest | None = scope.get(SCOPE_KEY)
+    if request is not None:
+        request.error = error_message(first_exception(error))
+        if request.socket is not None and request.socket.accepted:
+            await request.socket.close(1011)
+            return None
+    return response
 
 
 def _unknown_method(method: str) -> Response:
     return responses.error(404, f"Method '{method}' not found")
-
-
-def _length(headers: Mapping[str, str]) -> int | None:
-    """Return a request's body length: 0 if there is no body, or None if it is chunked. h11 has validated it."""
-    return None if "transfer-encoding" in headers else int(headers.get("content-length", 0))

@@ -34,21 +34,21 @@ _FRAMING = frozenset({"content-length", "transfer-encoding"})
 class Forward(TrioResponse):
     """Placeholder response that tells the dispatcher to forward the request to another member."""
 
-    def __init__(self, call: ApiRequest, member: int) -> None:
+    def __init__(self, request: ApiRequest, member: int) -> None:
         super().__init__(b"", _MISDIRECTED)
-        self.call = call
+        self.request = request
         self.member = member
 
 
-def forward(call: ApiRequest, member: int) -> Response:
+def forward(request: ApiRequest, member: int) -> Response:
     """Return the response with which a handler forwards its request to the member with ID `member`.
 
     The handler may have read the body but must not have changed anything. A request that was already forwarded gets
     status 421 instead, and its sender retries after a read barrier.
     """
-    if call.caller.member is not None:
-        return responses.error(_MISDIRECTED, f"{call.path} is not on this member")
-    return Forward(call, member)
+    if request.caller.member is not None:
+        return responses.error(_MISDIRECTED, f"{request.path} is not on this member")
+    return Forward(request, member)
 
 
 class OnOtherMember(Exception):
@@ -78,29 +78,29 @@ async def relay(links: ConnectionPool, forwarded: Forward, scope: Mapping[str, A
     Raises:
         Unavailable: The member did not respond. A change may still have been made.
     """
-    call, body = forwarded.call, scope["lxdnode.body"]
+    request, body = forwarded.request, scope["lxdnode.body"]
     for fresh in (False, True):
-        async with links.open(forwarded.member, call.caller, fresh) as link:
+        async with links.open(forwarded.member, request.caller, fresh) as link:
             try:
-                wait_offline = partial(call.node.peers.wait_offline, forwarded.member)
+                wait_offline = partial(request.node.peers.wait_offline, forwarded.member)
                 head = await run_until(
-                    partial(_send_request, link, _request_head(call, scope, body), body), wait_offline
+                    partial(_send_request, link, _request_head(request, scope, body), body), wait_offline
                 )
             except ConnectionBroken as broken:
-                if link.reused and call.method == "GET":
+                if link.reused and request.method == "GET":
                     continue
-                message = f"The connection to member {link.name} broke before it responded to {call.request}"
-                raise Unavailable(message + _retry_hint(call)) from broken
+                message = f"The connection to member {link.name} broke before it responded to {request.description}"
+                raise Unavailable(message + _retry_hint(request)) from broken
             if head is None:
                 message = (
-                    f"Member {link.name} is offline and did not respond to {call.request}: start it, or check "
+                    f"Member {link.name} is offline and did not respond to {request.description}: start it, or check "
                     "its network"
                 )
-                raise Unavailable(message + _retry_hint(call))
+                raise Unavailable(message + _retry_hint(request))
             if head.status_code == _MISDIRECTED and not body.started and not last:
                 return False
             if head.status_code == 202:
-                await call.parts.feeds.wait_until_ready(forwarded.member)
+                await request.services.feeds.wait_until_ready(forwarded.member)
             await _relay_response(link, head, send)
             return True
     raise AssertionError("a fresh connection is not reused")
@@ -118,19 +118,19 @@ async def _send_request(link: MemberConnection, head: h11.Request, body: Body) -
     await link.send(head)
     if isinstance(first := await link.next(), h11.Response):
         return first
-    answered: list[h11.Response] = []
+    received: list[h11.Response] = []
 
     async def listen() -> None:
-        answered.append(await _response(link))
+        received.append(await _response(link))
 
-    async def pass_on() -> None:
+    async def send_body() -> None:
         async for chunk in body:
             await link.send(h11.Data(data=chunk))
         await link.send(h11.EndOfMessage())
 
     # The member may respond early and stop reading the body.
-    await run_until(pass_on, listen)
-    return answered[0] if answered else await _response(link)
+    await run_until(send_body, listen)
+    return received[0] if received else await _response(link)
 
 
 async def _response(link: MemberConnection) -> h11.Response:
@@ -149,15 +149,15 @@ async def _relay_response(link: MemberConnection, head: h11.Response, send: Any)
     await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-def _request_head(call: ApiRequest, scope: Mapping[str, Any], body: Body) -> h11.Request:
+def _request_head(request: ApiRequest, scope: Mapping[str, Any], body: Body) -> h11.Request:
     """Build the request line and headers of a forwarded request, with the caller's identity and body framing."""
-    headers = _headers(call.caller, scope["headers"])
+    headers = _headers(request.caller, scope["headers"])
     if body.buffered is not None:
         headers = [(name, value) for name, value in headers if name.decode() not in _FRAMING]
         headers.append((b"content-length", str(len(body.buffered)).encode()))
     elif not body.is_empty:
         headers.append((b"expect", b"100-continue"))
-    return h11.Request(method=call.method, target=_target(scope), headers=headers)
+    return h11.Request(method=request.method, target=_target(scope), headers=headers)
 
 
 def _headers(caller: Caller, raw: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
@@ -170,8 +170,8 @@ def _target(scope: Mapping[str, Any]) -> bytes:
     return bytes(path + b"?" + query if query else path)
 
 
-def _retry_hint(call: ApiRequest) -> str:
-    return "" if call.method == "GET" else ". Check whether the request took effect before repeating it"
+def _retry_hint(request: ApiRequest) -> str:
+    return "" if request.method == "GET" else ". Check whether the request took effect before repeating it"
 
 
 async def tunnel(
@@ -204,8 +204,8 @@ async def _reject(link: MemberConnection, head: h11.Response, client: Client, ht
         if len(data) > WINDOW:
             raise ConnectionBroken(f"the response is larger than {WINDOW} bytes")
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(data)).encode())]
-    answer = h11.Response(status_code=head.status_code, headers=headers)
-    parts = (answer, h11.Data(data=bytes(data)), h11.EndOfMessage())
+    response = h11.Response(status_code=head.status_code, headers=headers)
+    parts = (response, h11.Data(data=bytes(data)), h11.EndOfMessage())
     await client.write(b"".join(http.send(part) or b"" for part in parts))
     client.end()
 

@@ -9,23 +9,23 @@ from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import UploadOptions
 
 
-async def receive(call: ApiRequest, chunks: AsyncIterator[bytes], incoming: IncomingImage) -> UploadOptions:
+async def receive(request: ApiRequest, chunks: AsyncIterator[bytes], incoming: IncomingImage) -> UploadOptions:
     """Stream an uploaded image into `incoming`, and return the image options from the request's headers.
 
     Raises:
         Invalid: A multipart body does not consist of `metadata` followed by `rootfs`.
     """
-    kind = call.headers.get("content-type", "")
+    kind = request.headers.get("content-type", "")
     filename = await multipart.receive(kind, chunks, incoming.write)
-    return parse_upload_headers(call, call.headers.get("x-lxd-filename", "") if filename is None else filename)
+    return parse_upload_headers(request, request.headers.get("x-lxd-filename", "") if filename is None else filename)
 
 
-def parse_upload_headers(call: ApiRequest, filename: str) -> UploadOptions:
+def parse_upload_headers(request: ApiRequest, filename: str) -> UploadOptions:
     """Parse the X-LXD-* headers of an image upload. X-LXD-public may be `true`, as clients send it, or `1`."""
-    pairs = urllib.parse.parse_qsl(call.headers.get("x-lxd-properties", ""), keep_blank_values=True)
+    pairs = urllib.parse.parse_qsl(request.headers.get("x-lxd-properties", ""), keep_blank_values=True)
     return UploadOptions(
         filename=filename,
-        public=call.headers.get("x-lxd-public", "").lower() in ("1", "true"),
+        public=request.headers.get("x-lxd-public", "").lower() in ("1", "true"),
         properties=dict(pairs),
-        expected=call.headers.get("x-lxd-fingerprint", ""),
+        expected=request.headers.get("x-lxd-fingerprint", ""),
     )

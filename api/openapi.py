@@ -7,8 +7,7 @@ from typing import Any
 
 import msgspec
 
-from lxdnode.api.app import ANY, METHODS
-from lxdnode.api.route import Route
+from lxdnode.api.route import ANY, METHODS, Route
 
 _VARIABLE = re.compile(r"<(?:path:)?([a-z_]+)>")
 _REFERENCE = "#/components/schemas/{name}"
@@ -16,16 +15,16 @@ _REFERENCE = "#/components/schemas/{name}"
 
 def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
     """Return the OpenAPI document, with a schema for each request and response type that a route declares."""
-    types = [kind for one in routes for kind in (one.body, one.answer) if kind is not None]
+    types = [kind for one in routes for kind in (one.body, one.response) if kind is not None]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
     named = iter(schemas)
     paths: dict[str, Any] = {}
     for one in routes:
         body = next(named) if one.body is not None else None
-        answer = next(named) if one.answer is not None else None
+        response = next(named) if one.response is not None else None
         methods = METHODS if one.method == ANY else (one.method,)
         for method in methods:
-            paths.setdefault(_VARIABLE.sub(r"{\1}", one.path), {})[method.lower()] = _operation(one, body, answer)
+            paths.setdefault(_VARIABLE.sub(r"{\1}", one.path), {})[method.lower()] = _operation(one, body, response)
     return {
         "openapi": "3.0.3",
         "info": {"title": "lxd-node", "version": version},
@@ -38,7 +37,7 @@ def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
     }
 
 
-def _operation(route: Route, body: Any, answer: Any) -> dict[str, Any]:
+def _operation(route: Route, body: Any, response: Any) -> dict[str, Any]:
     names = _VARIABLE.findall(route.path)
     parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in names]
     if route.target:
@@ -46,8 +45,8 @@ def _operation(route: Route, body: Any, answer: Any) -> dict[str, Any]:
     described: dict[str, Any] = {
         "summary": getdoc(route.handler) or "",
         "parameters": parameters,
-        "security": [] if route.guest else [{"certificate": []}],
-        "responses": {"default": {"description": "LXD's envelope", "content": _content(answer)}},
+        "security": [] if route.allow_untrusted else [{"certificate": []}],
+        "responses": {"default": {"description": "LXD's envelope", "content": _content(response)}},
     }
     if route.extension is not None:
         described["x-lxd-extension"] = route.extension
@@ -56,6 +55,6 @@ def _operation(route: Route, body: Any, answer: Any) -> dict[str, Any]:
     return described
 
 
-def _content(answer: Any) -> dict[str, Any]:
-    metadata = {} if answer is None else {"properties": {"metadata": answer}}
+def _content(response: Any) -> dict[str, Any]:
+    metadata = {} if response is None else {"properties": {"metadata": response}}
     return {"application/json": {"schema": {"type": "object", **metadata}}}

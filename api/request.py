@@ -7,19 +7,21 @@ import re
 import urllib.parse
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from functools import cache, cached_property
-from typing import Any, TypeVar, get_args, get_origin
+from contextlib import asynccontextmanager
+from functools import cache, cached_property, partial
+from typing import Any, TypeVar, cast, get_args, get_origin
 
 import msgspec
+import quart
 import trio
 
-from lxdnode.api.auth import Slot
-from lxdnode.node.auth.identity import Caller
+from lxdnode.api.auth import RequestLimiter, Slot, identify
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed, TooLarge
 from lxdnode.node.members.db import resolve_target
 from lxdnode.node.services import Services
 from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.trio_util import run_until
 
 JSON_LIMIT = 4 * 2**20
 """Maximum size in bytes of a JSON body. Transactions are limited to 512 KiB, so more would be useless."""
@@ -70,6 +72,11 @@ class Body:
     def buffered(self) -> bytes | None:
         """The complete body if it has been buffered, otherwise None."""
         return self._buffered
+
+    async def wait_disconnected(self) -> None:
+        """Wait until the client disconnects, discarding the unread part of the body."""
+        while (await self._receive())["type"] != "http.disconnect":
+            pass
 
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self
@@ -226,13 +233,24 @@ def _shape(kind: Any) -> tuple[Mapping[str, Any] | None, Any, tuple[Any, ...]]:
     return types, get_origin(kind), get_args(kind)
 
 
+def body_length(headers: Mapping[str, str]) -> int | None:
+    """Return a request's body length: 0 if there is no body, or None if it is chunked. h11 has validated it."""
+    return None if "transfer-encoding" in headers else int(headers.get("content-length", 0))
+
+
 def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
     """Return request headers as a dict with lowercase names. For a repeated header, the last value wins."""
     return {name.decode("latin1").lower(): value.decode("latin1") for name, value in raw}
 
 
-CONTAINERS, INSTANCES = "/1.0/containers", "/1.0/instances"
-"""The two equivalent URL prefixes of containers. Responses use the same prefix as the request."""
+INSTANCES, CONTAINERS = "/1.0/instances", "/1.0/containers"
+"""The URL prefix of instances, and its alias. Responses use the same prefix as the request."""
+SCOPE_KEY = "lxdnode.request"
+"""Key of the `ApiRequest` in the ASGI scope.
+
+It is not kept in `quart.g`. Tasks inherit the application context of the request that started them, so all connections
+of a listener that was opened by a configuration change would share one `g`.
+"""
 
 
 class ApiRequest:
@@ -240,29 +258,33 @@ class ApiRequest:
 
     def __init__(
         self,
-        parts: Services,
-        caller: Caller,
-        method: str,
-        path: str,
-        query_string: bytes,
-        headers: Mapping[str, str],
-        body: Body,
+        services: Services,
+        scope: Mapping[str, Any],
         arguments: Mapping[str, str],
+        limiter: RequestLimiter,
+        shutting_down: trio.Event,
     ) -> None:
-        self.parts = parts
-        self.node = parts.node
-        self.caller = caller
-        self.method = method
-        self.path = path
-        self.headers = headers
+        """Wrap an ASGI scope and identify its caller, who may be untrusted. `arguments` are the path variables."""
+        self.services = services
+        self.node = services.node
+        self.headers: Mapping[str, str] = scope["lxdnode.headers"]
+        self.caller = identify(self.node.trust, scope["state"]["peer"], self.headers)
+        self.method: str = scope.get("method", "GET")
+        self.path: str = scope["path"]
         self.arguments = arguments
-        self.query_string = query_string
+        self.query_string: bytes = scope["query_string"]
+        self.started_at = trio.current_time()
+        self.error = ""
+        """Message of the exception that the request failed with, for the log."""
         self.socket: Any = None
         """The websocket, for a websocket route."""
         self.form: Mapping[str, str] = {}
         self.stale: int | None = None
         """Log index of the possibly stale snapshot that was read, if the read barrier timed out."""
-        self._body = body
+        self._body: Body = scope["lxdnode.body"]
+        self._body.is_authorized = partial(self.node.trust.may_proceed, self.caller)
+        self._limiter = limiter
+        self._shutting_down = shutting_down
 
     @cached_property
     def query(self) -> dict[str, str]:
@@ -277,12 +299,12 @@ class ApiRequest:
         return text.isdecimal() and bool(text.strip("0"))
 
     @property
-    def containers(self) -> str:
+    def instances_url(self) -> str:
         """The URL prefix that this request uses for containers: /1.0/instances or /1.0/containers."""
         return INSTANCES if self.path.startswith(INSTANCES) else CONTAINERS
 
     @property
-    def request(self) -> str:
+    def description(self) -> str:
         """The request's method and path, as recorded in the history and the log."""
         return f"{self.method} {self.path}"
 
@@ -301,9 +323,22 @@ class ApiRequest:
         except ValueError:
             raise Invalid(f"X-LXD-Node-Transaction: '{id}' is not a valid UUID") from None
 
-    def attach_slot(self, slot: Slot) -> None:
-        """Attach the request's concurrency slot, so that it is released while waiting for the body."""
-        self._body.slot = slot
+    @asynccontextmanager
+    async def concurrency_slot(self) -> AsyncIterator[None]:
+        """Hold one of the caller's concurrency slots during the block, except while waiting for the body.
+
+        Raises:
+            Forbidden: The caller's trust was revoked while the request waited for the slot.
+        """
+        async with self._limiter.acquire(self.caller) as slot:
+            if not self.node.trust.may_proceed(self.caller):
+                raise Forbidden
+            self._body.slot = slot
+            yield
+
+    async def while_connected(self, function: Callable[[], Awaitable[T]]) -> T | None:
+        """Run `function` and return its result, or return None if the client disconnects or the daemon stops first."""
+        return await run_until(function, self._body.wait_disconnected, self._shutting_down.wait)
 
     @property
     def limit(self) -> int:
@@ -390,7 +425,7 @@ class ApiRequest:
             return func(tx)
 
         return await self.node.store.transact(
-            checked, requestor=self.caller.author, request=self.request, transaction=self.transaction, waits=waits
+            checked, requestor=self.caller.author, request=self.description, transaction=self.transaction, waits=waits
         )
 
     async def view(self) -> View:
@@ -400,3 +435,9 @@ class ApiRequest:
         """
         self.stale = await self.node.store.barrier()
         return self.node.store.view()
+
+
+def current_request(*, websocket: bool = False) -> ApiRequest:
+    """Return the `ApiRequest` of the HTTP request or websocket that Quart is dispatching."""
+    scope = cast(Mapping[str, ApiRequest], quart.websocket.scope if websocket else quart.request.scope)
+    return scope[SCOPE_KEY]

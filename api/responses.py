@@ -130,12 +130,12 @@ def mark_stale(response: Response, index: int) -> Response:
 
 def failure(exception: Exception, request: str) -> Response:
     """Convert a handler's exception to a response. Internal errors are also logged with their traceback."""
-    found = errors.first_exception(exception)
-    if isinstance(found, errors.AlreadyDone):
+    cause = errors.first_exception(exception)
+    if isinstance(cause, errors.AlreadyDone):
         return empty()
-    if errors.is_internal_error(found):
+    if errors.is_internal_error(cause):
         logger.error("request failed", request=request, exc_info=exception)
-    return error(code_of(found), errors.error_message(found))
+    return error(code_of(cause), errors.error_message(cause))
 
 
 def code_of(exception: BaseException) -> int:

@@ -1,18 +1,23 @@
-"""The `route` decorator, which declares an API endpoint's method, path and access rules."""
+"""The blueprint class whose `api_route` decorator declares an API endpoint's method, path and access rules."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from types import ModuleType
+from functools import partial
 from typing import Any, TypedDict, TypeVar, Unpack
 
+from quart import Blueprint
 from quart.wrappers import Response
 
-from lxdnode.api.request import ApiRequest
+from lxdnode.api import responses
+from lxdnode.api.request import CONTAINERS, INSTANCES, ApiRequest, current_request
+from lxdnode.node.trio_util import unwrap_exception_groups
 
-Handler = Callable[[ApiRequest], Awaitable[Response] | Awaitable[None] | Response]
-"""A route handler. Most are async and return a response; websocket handlers may return None, and fast-path ones are
-sync.
-"""
+METHODS = ("GET", "PUT", "POST", "DELETE", "PATCH")
+ANY = "ANY"
+"""Pseudo-method of a route that serves every method to every client."""
+
+Handler = Callable[[ApiRequest], Awaitable[Response | None]]
+"""A route handler. Only websocket handlers may return None."""
 H = TypeVar("H", bound=Handler)
 
 
@@ -22,63 +27,91 @@ class Route:
 
     Attributes:
         path: URL pattern with variables as `<name>`, or `<path:name>` if they may contain slashes.
-        guest: Untrusted clients may call it. The handler must check `call.caller.trusted`.
-        invited: Returns whether an untrusted client may call it anyway, because it presents a valid secret.
-        hot: Fast path: the handler is synchronous and runs in the connection's task. The path must have no variables.
-        websocket: The handler gets a websocket in `call.socket`.
-        long: The handler may wait indefinitely. It takes no concurrency slot and is cancelled on disconnect.
+        allow_untrusted: Untrusted clients may call it. The handler must check `request.caller.trusted`.
+        allow_if: Returns whether an untrusted client may call it anyway, because it presents a valid secret.
+        websocket: The handler gets a websocket in `request.socket`.
+        long_running: The handler may wait indefinitely. It takes no concurrency slot and is cancelled on disconnect.
+        needs_slot: The request counts against the concurrency limit. Disable this only if the handler never waits.
         target: Supports `?target=MEMBER`.
-        once: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
+        idempotent: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
         extension: The LXD API extension that introduced it.
         body: Type of the JSON request body, for the OpenAPI description.
-        answer: Type of the response's `metadata`, for the OpenAPI description.
+        response: Type of the response's `metadata`, for the OpenAPI description.
     """
 
     method: str
     path: str
-    handler: Callable[[ApiRequest], Any]
-    guest: bool = False
-    invited: Callable[[ApiRequest], bool] = lambda call: False
-    hot: bool = False
+    handler: Handler
+    allow_untrusted: bool = False
+    allow_if: Callable[[ApiRequest], bool] = lambda request: False
     websocket: bool = False
-    long: bool = False
+    long_running: bool = False
+    needs_slot: bool = True
     target: bool = False
-    once: bool = False
+    idempotent: bool = False
     extension: str | None = None
     body: type | None = None
-    answer: Any = None
-
-    def __post_init__(self) -> None:
-        if self.hot and ("<" in self.path or self.method != "GET"):
-            raise ValueError(f"{self.method} {self.path}: only a GET route without path variables can be hot")
+    response: Any = None
 
 
 class Options(TypedDict, total=False):
-    """Optional keyword arguments of the `route` decorator. See `Route` for their meaning."""
+    """Optional keyword arguments of `ApiBlueprint.api_route`. See `Route` for their meaning."""
 
-    guest: bool
-    invited: Callable[[ApiRequest], bool]
-    hot: bool
+    allow_untrusted: bool
+    allow_if: Callable[[ApiRequest], bool]
     websocket: bool
-    long: bool
+    long_running: bool
+    needs_slot: bool
     target: bool
-    once: bool
+    idempotent: bool
     extension: str
     body: type
-    answer: Any
+    response: Any
 
 
-def route(method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H]:
-    """Declare the decorated function as the handler for an HTTP method and path."""
+class ApiBlueprint(Blueprint):
+    """The routes of one API resource. `routes` maps Quart's endpoint names to their declarations."""
 
-    def declare(handler: H) -> H:
-        vars(handler).setdefault("routes", []).append(Route(method, path, handler, **options))
-        return handler
+    def __init__(self, name: str, import_name: str) -> None:
+        super().__init__(name, import_name)
+        self.routes: dict[str, Route] = {}
 
-    return declare
+    def api_route(self, method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H]:
+        """Declare the decorated function as the handler for an HTTP method and path.
+
+        A path under /1.0/instances is also served under its alias /1.0/containers, which older clients use.
+        """
+
+        def declare(handler: H) -> H:
+            self._add(Route(method, path, handler, **options))
+            if path.startswith(INSTANCES):
+                self._add(Route(method, CONTAINERS + path.removeprefix(INSTANCES), handler, **options))
+            return handler
+
+        return declare
+
+    def _add(self, route: Route) -> None:
+        async def view(**_arguments: str) -> Any:
+            with unwrap_exception_groups():
+                return await _run_handler(route, current_request(websocket=route.websocket))
+
+        endpoint = f"{route.method} {route.path}".replace(".", "_")  # Quart reserves dots for blueprint names.
+        self.routes[f"{self.name}.{endpoint}"] = route
+        self.add_url_rule(
+            route.path,
+            endpoint,
+            view,
+            methods=METHODS if route.method == ANY else [route.method],
+            websocket=route.websocket,
+            provide_automatic_options=False,
+        )
 
 
-def declared(module: ModuleType) -> list[Route]:
-    """Return the routes declared by a module's functions, in source order."""
-    own = (value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__)
-    return [one for value in own for one in getattr(value, "routes", [])]
+async def _run_handler(route: Route, request: ApiRequest) -> Response | None:
+    if route.long_running:
+        response = await request.while_connected(partial(route.handler, request))
+        return response or responses.error(503, "the daemon is shutting down")
+    if route.websocket or not route.needs_slot:
+        return await route.handler(request)
+    async with request.concurrency_slot():
+        return await route.handler(request)

@@ -1,9 +1,6 @@
-"""Handlers of the REST API, with one module per URL subtree. New modules must be added to `MODULES`."""
+"""Handlers of the REST API, with one blueprint per resource. New blueprints must be added to `BLUEPRINTS`."""
 
-from dataclasses import replace
-
-from lxdnode.api.request import CONTAINERS, INSTANCES
-from lxdnode.api.route import Route, declared
+from lxdnode.api.route import Route
 from lxdnode.api.routes import (
     certificates,
     cluster,
@@ -31,35 +28,34 @@ from lxdnode.api.routes import (
     storage_volumes,
 )
 
-MODULES = (
-    server,
-    certificates,
-    profiles,
-    instances,
-    instance_snapshots,
-    instance_metadata,
-    instance_backups,
-    instance_exec,
-    instance_console,
-    instance_files,
-    images,
-    image_aliases,
-    networks,
-    storage_pools,
-    storage_volume_snapshots,
-    storage_volumes,
-    cluster,
-    internal,
-    internal_moves,
-    internal_recovery,
-    internal_orphans,
-    operations,
-    events,
-    internal_history,
+BLUEPRINTS = (
+    server.blueprint,
+    certificates.blueprint,
+    profiles.blueprint,
+    instances.blueprint,
+    instance_snapshots.blueprint,
+    instance_metadata.blueprint,
+    instance_backups.blueprint,
+    instance_exec.blueprint,
+    instance_console.blueprint,
+    instance_files.blueprint,
+    images.blueprint,
+    image_aliases.blueprint,
+    networks.blueprint,
+    storage_pools.blueprint,
+    storage_volume_snapshots.blueprint,
+    storage_volumes.blueprint,
+    cluster.blueprint,
+    internal.blueprint,
+    internal_moves.blueprint,
+    internal_recovery.blueprint,
+    internal_orphans.blueprint,
+    operations.blueprint,
+    events.blueprint,
+    internal_history.blueprint,
 )
 
 
 def declarations() -> list[Route]:
-    """Return all API routes. Container routes are also served under /1.0/instances, which newer clients require."""
-    own = [one for module in MODULES for one in declared(module)]
-    return own + [replace(one, path=one.path.replace(CONTAINERS, INSTANCES)) for one in own if CONTAINERS in one.path]
+    """Return all API routes, including the /1.0/containers aliases."""
+    return [route for blueprint in BLUEPRINTS for route in blueprint.routes.values()]

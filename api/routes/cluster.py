@@ -7,7 +7,7 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.cluster import (
     Cluster,
     ClusterCertificatePut,
@@ -24,37 +24,39 @@ from lxdnode.node.members.records import STANDALONE, Member
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.keypair import check
 
+blueprint = ApiBlueprint("cluster", __name__)
 
-@route("GET", "/1.0/cluster", extension="clustering", answer=Cluster)
-async def show_cluster(call: ApiRequest) -> Response:
+
+@blueprint.api_route("GET", "/1.0/cluster", extension="clustering", response=Cluster)
+async def show_cluster(request: ApiRequest) -> Response:
     """Get this server's clustering status and name, and the member-specific keys that a joining server must set."""
-    view = await call.view()
+    view = await request.view()
     enabled = member_db.is_clustered(view)
-    name = member_db.name_of(view, call.node.member) if enabled else ""
-    rendered = Cluster(name, enabled, _member_config(call, view))
+    name = member_db.name_of(view, request.node.member) if enabled else ""
+    rendered = Cluster(name, enabled, _member_config(request, view))
     return sync(rendered, etag=etag_of(rendered))
 
 
-def _member_config(call: ApiRequest, view: View) -> list[MemberConfig]:
+def _member_config(request: ApiRequest, view: View) -> list[MemberConfig]:
     labels = {"storage-pool": "storage pool", "network": "network"}
     return [
         MemberConfig(entity, name, key, "", f'"{key}" property for {labels[entity]} "{name}"')
-        for entity, name, key in call.parts.cluster.member_keys(view)
+        for entity, name, key in request.services.cluster.member_keys(view)
     ]
 
 
-@route("PUT", "/1.0/cluster", extension="clustering_join", body=ClusterPut)
-async def change_cluster(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/cluster", extension="clustering_join", body=ClusterPut)
+async def change_cluster(request: ApiRequest) -> Response:
     """Bootstrap a cluster, join one, or become standalone after being removed from a cluster."""
-    body = await call.json(ClusterPut)
-    cluster, requestor = call.parts.cluster, call.caller.author
+    body = await request.json(ClusterPut)
+    cluster, requestor = request.services.cluster, request.caller.author
     if body.enabled and not body.server_name:
         raise Invalid("ServerName is required when enabling clustering")
     if not body.enabled and body.server_name:
         raise Invalid("ServerName must be empty when disabling clustering")
     if not body.enabled:
-        departure = call.parts.departure
-        await (departure.leave() if call.caller.member is None else departure.reset_after_removal())
+        departure = request.services.departure
+        await (departure.leave() if request.caller.member is None else departure.reset_after_removal())
         return empty()
     if not body.cluster_address:
         return operation(cluster.bootstrap(body.server_name, requestor))
@@ -70,63 +72,69 @@ async def change_cluster(call: ApiRequest) -> Response:
     return operation(await cluster.join(wanted, requestor))
 
 
-@route("PUT", "/1.0/cluster/certificate", extension="clustering_update_cert", body=ClusterCertificatePut)
-async def replace_certificate(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/cluster/certificate", extension="clustering_update_cert", body=ClusterCertificatePut)
+async def replace_certificate(request: ApiRequest) -> Response:
     """Replace the PEM certificate (or chain) and key that all cluster members present to clients."""
-    body = await call.json(ClusterCertificatePut)
+    body = await request.json(ClusterCertificatePut)
     pair = check(body.cluster_certificate, body.cluster_certificate_key)
-    await call.parts.endpoints.replace_cluster_keypair(pair, call.caller.author, call.request)
+    await request.services.endpoints.replace_cluster_keypair(pair, request.caller.author, request.description)
     return empty()
 
 
-@route("GET", "/1.0/cluster/members", extension="clustering", answer=list[ClusterMember])
-async def list_members(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/cluster/members", extension="clustering", response=list[ClusterMember])
+async def list_members(request: ApiRequest) -> Response:
     """List the cluster members in order of member ID, as URLs or, with `recursion`, as objects."""
-    view = await call.view()
+    view = await request.view()
     members = member_db.members(view)
-    if call.recursion:
-        return sync([_render(call, view, member) for member in members])
+    if request.recursion:
+        return sync([_render(request, view, member) for member in members])
     return sync([f"/1.0/cluster/members/{quote(member.name, safe='')}" for member in members])
 
 
-@route("GET", "/1.0/cluster/members/<name>", extension="clustering", answer=ClusterMember)
-async def show_member(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/cluster/members/<name>", extension="clustering", response=ClusterMember)
+async def show_member(request: ApiRequest) -> Response:
     """Get a cluster member."""
-    view = await call.view()
-    rendered = _render(call, view, member_db.get_by_name(view, call.arguments["name"]))
+    view = await request.view()
+    rendered = _render(request, view, member_db.get_by_name(view, request.arguments["name"]))
     return sync(rendered, etag=etag_of(rendered))
 
 
-@route("POST", "/1.0/cluster/members/<name>", extension="clustering", body=MemberPost, once=True)
-async def rename_member(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/cluster/members/<name>", extension="clustering", body=MemberPost, idempotent=True)
+async def rename_member(request: ApiRequest) -> Response:
     """Rename a cluster member."""
-    body = await call.json(MemberPost)
-    await call.transact(lambda tx: member_db.rename(tx, call.arguments["name"], body.server_name))
+    body = await request.json(MemberPost)
+    await request.transact(lambda tx: member_db.rename(tx, request.arguments["name"], body.server_name))
     return empty()
 
 
-@route("DELETE", "/1.0/cluster/members/<name>", extension="clustering")
-async def remove_member(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/cluster/members/<name>", extension="clustering")
+async def remove_member(request: ApiRequest) -> Response:
     """Remove a member from the cluster. With `?force=1`, do so even if it has containers or is unreachable.
 
     A member forwards its own removal to another member, because it would not learn the outcome itself.
     """
-    name, force, removals = call.arguments["name"], call.query.get("force") == "1", call.parts.cluster.removals
-    if member_db.joining(await call.view(), name) and await removals.remove_joiner(name, force, call.caller.author):
+    name, force, removals = (
+        request.arguments["name"],
+        request.query.get("force") == "1",
+        request.services.cluster.removals,
+    )
+    if member_db.joining(await request.view(), name) and await removals.remove_joiner(
+        name, force, request.caller.author
+    ):
         return empty()
-    leaving = member_db.get_by_name(call.node.store.view(), name)
-    others = call.node.members.reachable() - {call.node.member}
-    if leaving.number == call.node.member and others:
-        return forward(call, min(others))
-    await removals.remove(leaving.name, force, call.caller.author)
+    leaving = member_db.get_by_name(request.node.store.view(), name)
+    others = request.node.members.reachable() - {request.node.member}
+    if leaving.number == request.node.member and others:
+        return forward(request, min(others))
+    await removals.remove(leaving.name, force, request.caller.author)
     return empty()
 
 
 _ROLES = {"leader": ["database-leader", "database"], "voter": ["database"], "spare": []}
 
 
-def _render(call: ApiRequest, view: View, member: Member) -> ClusterMember:
-    node = call.node
+def _render(request: ApiRequest, view: View, member: Member) -> ClusterMember:
+    node = request.node
     role = node.members.role(member)
     version = daemon_version(member, node.log.reports())
     threshold = node.settings.number("cluster.offline_threshold")

@@ -6,17 +6,19 @@ from collections.abc import Awaitable
 import trio
 
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
+
+blueprint = ApiBlueprint("events", __name__)
 
 _SINCE = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
 _POLICY, _RESTART = 1008, 1012
 """Websocket close codes (RFC 6455, 7.4.1)."""
 
 
-@route("GET", "/1.0/events", websocket=True, extension="event_lifecycle")
-async def listen(call: ApiRequest) -> None:
+@blueprint.api_route("GET", "/1.0/events", websocket=True, extension="event_lifecycle")
+async def listen(request: ApiRequest) -> None:
     """Stream events over a websocket. `type=a,b` selects the event types.
 
     With `since`, a log index or an event's `id`, the lifecycle events after that point are replayed first, without loss
@@ -24,16 +26,16 @@ async def listen(call: ApiRequest) -> None:
     `gap`. A replaying client is not disconnected for reading slowly. Cluster members receive only this member's own
     events.
     """
-    types = frozenset(call.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
-    local, since = call.caller.member is not None, _since(call.query.get("since", ""))
+    types = frozenset(request.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
+    local, since = request.caller.member is not None, _since(request.query.get("since", ""))
     replayed = since is not None and "lifecycle" in types and not local
-    with call.parts.events.listen(types - {"lifecycle"} if replayed else types, local) as listener:
-        await call.socket.accept()
+    with request.services.events.listen(types - {"lifecycle"} if replayed else types, local) as listener:
+        await request.socket.accept()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_on_disconnect, call, nursery.cancel_scope)
+            nursery.start_soon(_cancel_on_disconnect, request, nursery.cancel_scope)
             if replayed and since is not None:
-                nursery.start_soon(_ignore_disconnect, _replay(call, since))
-            await _ignore_disconnect(_send(call, listener))
+                nursery.start_soon(_ignore_disconnect, _replay(request, since))
+            await _ignore_disconnect(_send(request, listener))
             nursery.cancel_scope.cancel()
 
 
@@ -54,24 +56,26 @@ async def _ignore_disconnect(sending: Awaitable[None]) -> None:
         return
 
 
-async def _send(call: ApiRequest, listener: Listener) -> None:
+async def _send(request: ApiRequest, listener: Listener) -> None:
     async for message in listener:
-        await call.socket.send(message)
+        await request.socket.send(message)
     # The client fell behind. Close the socket, so that it knows that events were lost.
-    await call.socket.close(_POLICY, "too slow: events were lost")
+    await request.socket.close(_POLICY, "too slow: events were lost")
 
 
-async def _replay(call: ApiRequest, since: tuple[int, float]) -> None:
+async def _replay(request: ApiRequest, since: tuple[int, float]) -> None:
     index, number = since
-    async for item in call.parts.history.replay(call.node.log, index if number == float("inf") else index - 1):
+    async for item in request.services.history.replay(request.node.log, index if number == float("inf") else index - 1):
         for message in lifecycle(item, after=since):
-            await call.socket.send(encode(message))
-    await call.socket.close(_RESTART, "this member's database was replaced: earlier event indexes are no longer valid")
+            await request.socket.send(encode(message))
+    await request.socket.close(
+        _RESTART, "this member's database was replaced: earlier event indexes are no longer valid"
+    )
 
 
-async def _cancel_on_disconnect(call: ApiRequest, scope: trio.CancelScope) -> None:
+async def _cancel_on_disconnect(request: ApiRequest, scope: trio.CancelScope) -> None:
     try:
         while True:
-            await call.socket.receive()
+            await request.socket.receive()
     except trio.EndOfChannel:
         scope.cancel()

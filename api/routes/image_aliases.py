@@ -6,7 +6,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import Alias, AliasesPost, AliasPost, AliasPut
 from lxdnode.node.errors import NotFound
 from lxdnode.node.images import db as image_db
@@ -14,75 +14,77 @@ from lxdnode.node.images.records import ALIASES, IMAGES
 from lxdnode.node.images.records import Alias as Record
 from lxdnode.node.store.tables import Tx, View
 
+blueprint = ApiBlueprint("image_aliases", __name__)
 
-@route("GET", "/1.0/images/aliases", answer=list[Alias])
-async def list_aliases(call: ApiRequest) -> Response:
+
+@blueprint.api_route("GET", "/1.0/images/aliases", response=list[Alias])
+async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
-    view = await call.view()
+    view = await request.view()
     found = sorted((record for _id, record in view.all(ALIASES)), key=lambda alias: alias.name)
-    return sync([_render(record) if call.recursion else _url(record.name) for record in found])
+    return sync([_render(record) if request.recursion else _url(record.name) for record in found])
 
 
-@route("POST", "/1.0/images/aliases", body=AliasesPost, once=True)
-async def create_alias(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/images/aliases", body=AliasesPost, idempotent=True)
+async def create_alias(request: ApiRequest) -> Response:
     """Create an image alias. The target may be a fingerprint prefix."""
-    body = await call.json(AliasesPost)
-    await call.transact(lambda tx: image_db.create_alias(tx, body.name, body.target, body.description))
+    body = await request.json(AliasesPost)
+    await request.transact(lambda tx: image_db.create_alias(tx, body.name, body.target, body.description))
     return created(_url(body.name))
 
 
-@route("GET", "/1.0/images/aliases/<path:name>", guest=True, answer=Alias)
-async def show_alias(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/images/aliases/<path:name>", allow_untrusted=True, response=Alias)
+async def show_alias(request: ApiRequest) -> Response:
     """Get an image alias and its ETag. Untrusted clients can only see aliases of public images."""
-    view = await call.view()
-    record = image_db.find_alias(view, call.arguments["name"])[1]
-    if not call.caller.trusted and not _is_public(view, record):
+    view = await request.view()
+    record = image_db.find_alias(view, request.arguments["name"])[1]
+    if not request.caller.trusted and not _is_public(view, record):
         raise NotFound(f"Image alias '{record.name}' not found")
     return sync(_render(record), etag=etag_of(_render(record)))
 
 
-@route("PUT", "/1.0/images/aliases/<path:name>", body=AliasPut, once=True)
-async def replace_alias(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/images/aliases/<path:name>", body=AliasPut, idempotent=True)
+async def replace_alias(request: ApiRequest) -> Response:
     """Replace an image alias's target and description."""
-    return await _change(call, merges=False)
+    return await _change(request, merges=False)
 
 
-@route("PATCH", "/1.0/images/aliases/<path:name>", extension="patch", body=AliasPut, once=True)
-async def patch_alias(call: ApiRequest) -> Response:
+@blueprint.api_route("PATCH", "/1.0/images/aliases/<path:name>", extension="patch", body=AliasPut, idempotent=True)
+async def patch_alias(request: ApiRequest) -> Response:
     """Update the given fields of an image alias."""
-    return await _change(call, merges=True)
+    return await _change(request, merges=True)
 
 
-@route("POST", "/1.0/images/aliases/<path:name>", body=AliasPost, once=True)
-async def rename_alias(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/images/aliases/<path:name>", body=AliasPost, idempotent=True)
+async def rename_alias(request: ApiRequest) -> Response:
     """Rename an image alias."""
-    body = await call.json(AliasPost)
-    await call.transact(lambda tx: image_db.rename_alias(tx, call.arguments["name"], body.name))
+    body = await request.json(AliasPost)
+    await request.transact(lambda tx: image_db.rename_alias(tx, request.arguments["name"], body.name))
     return created(_url(body.name))
 
 
-@route("DELETE", "/1.0/images/aliases/<path:name>", once=True)
-async def delete_alias(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", idempotent=True)
+async def delete_alias(request: ApiRequest) -> Response:
     """Delete an image alias, keeping the image."""
-    await call.transact(lambda tx: image_db.remove_alias(tx, call.arguments["name"]))
+    await request.transact(lambda tx: image_db.remove_alias(tx, request.arguments["name"]))
     return empty()
 
 
-async def _change(call: ApiRequest, *, merges: bool) -> Response:
-    name = call.arguments["name"]
-    call.check_etag_early(etag_of(_render(image_db.find_alias(await call.view(), name)[1])))
-    body = await call.json(AliasPut)
+async def _change(request: ApiRequest, *, merges: bool) -> Response:
+    name = request.arguments["name"]
+    request.check_etag_early(etag_of(_render(image_db.find_alias(await request.view(), name)[1])))
+    body = await request.json(AliasPut)
 
     def rule(tx: Tx) -> None:
         record = image_db.find_alias(tx, name)[1]
-        call.check_etag(etag_of(_render(record)))
+        request.check_etag(etag_of(_render(record)))
         target, description = body.target, body.description
         if merges:
             target = record.target if target is None else target
             description = record.description if description is None else description
         image_db.replace_alias(tx, name, target or "", description or "")
 
-    await call.transact(rule)
+    await request.transact(rule)
     return empty()
 
 

@@ -12,7 +12,7 @@ from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import AliasName, Image, ImageExportPost, ImagePut, ImagesPost, UpdateSource
 from lxdnode.api.types.images import Source as Asked
 from lxdnode.drivers.images.architectures import host_architectures, number
@@ -34,63 +34,65 @@ from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.version import VERSION
 
+blueprint = ApiBlueprint("images", __name__)
+
 DOWNLOADING = "Downloading image"
 """Description of every operation that adds an image, whatever its source."""
 
 
-@route("GET", "/1.0/images", guest=True, answer=list[Image])
-async def list_images(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/images", allow_untrusted=True, response=list[Image])
+async def list_images(request: ApiRequest) -> Response:
     """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.
 
     Untrusted clients see only public images.
     """
-    view = await call.view()
-    found = image_db.all_images(view, public_only=not call.caller.trusted)
-    if not call.recursion and not call.query.get("filter"):
+    view = await request.view()
+    found = image_db.all_images(view, public_only=not request.caller.trusted)
+    if not request.recursion and not request.query.get("filter"):
         return sync([_url(fingerprint) for fingerprint, _record in found])
     images = (_render(view, fingerprint, record) for fingerprint, record in found)
-    rendered = await apply_filter(call.query.get("filter", ""), ((image, image) for image in images))
-    return sync(rendered if call.recursion else [_url(image.fingerprint) for image in rendered])
+    rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
+    return sync(rendered if request.recursion else [_url(image.fingerprint) for image in rendered])
 
 
-def _token(call: ApiRequest) -> Operation | None:
+def _token(request: ApiRequest) -> Operation | None:
     """Return the push token that matches an upload's secret and fingerprint headers, or None."""
-    secret, fingerprint = call.headers.get("x-lxd-secret", ""), call.headers.get("x-lxd-fingerprint", "")
-    return pushes.find_token(call.node, fingerprint, secret) if secret else None
+    secret, fingerprint = request.headers.get("x-lxd-secret", ""), request.headers.get("x-lxd-fingerprint", "")
+    return pushes.find_token(request.node, fingerprint, secret) if secret else None
 
 
-@route("POST", "/1.0/images", body=ImagesPost, invited=lambda call: _token(call) is not None)
-async def create_image(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/images", body=ImagesPost, allow_if=lambda request: _token(request) is not None)
+async def create_image(request: ApiRequest) -> Response:
     """Add an image from an upload (unified or multipart), from a container or snapshot, or from another server.
 
     An untrusted server with a push token may upload only the image that the token names.
     """
-    if (token := _token(call)) is not None:
-        return await _receive(call, call.stream(), token)
-    if not call.caller.trusted:
+    if (token := _token(request)) is not None:
+        return await _receive(request, request.stream(), token)
+    if not request.caller.trusted:
         raise Forbidden  # Another request has used the token since this one was authorized.
-    chunks = call.stream()
+    chunks = request.stream()
     first = await anext(chunks, b"")
-    is_json = call.headers.get("content-type", "").startswith("application/json")
+    is_json = request.headers.get("content-type", "").startswith("application/json")
     if is_json or first.lstrip()[:1] == b"{":
-        call.keep(await _read_json_body(first, chunks))
-        return await _create_from_source(call, await call.json(ImagesPost))
-    return await _receive(call, _with_first(first, chunks), None)
+        request.keep(await _read_json_body(first, chunks))
+        return await _create_from_source(request, await request.json(ImagesPost))
+    return await _receive(request, _with_first(first, chunks), None)
 
 
-async def _receive(call: ApiRequest, chunks: AsyncIterator[bytes], token: Operation | None) -> Response:
+async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Operation | None) -> Response:
     """Receive an image upload and start its import. A push `token`, if given, is consumed."""
     if token is not None:
         token.cancel()
-    incoming = call.parts.images.incoming(limit_size=token is not None)
+    incoming = request.services.images.incoming(limit_size=token is not None)
     async with incoming.received():
         try:
-            wanted: UploadOptions | Invalid = await image_upload.receive(call, chunks, incoming)
+            wanted: UploadOptions | Invalid = await image_upload.receive(request, chunks, incoming)
         except Invalid as error:
             wanted = error
     if token is not None and isinstance(wanted, UploadOptions):
         wanted = pushes.upload_options(token, wanted.filename)
-    return operation(_import(call, incoming, wanted, token))
+    return operation(_import(request, incoming, wanted, token))
 
 
 async def _read_json_body(first: bytes, chunks: AsyncIterator[bytes]) -> bytes:
@@ -109,24 +111,24 @@ async def _with_first(first: bytes, chunks: AsyncIterator[bytes]) -> AsyncIterat
 
 
 def _import(
-    call: ApiRequest, incoming: IncomingImage, wanted: UploadOptions | Invalid, token: Operation | None
+    request: ApiRequest, incoming: IncomingImage, wanted: UploadOptions | Invalid, token: Operation | None
 ) -> Operation:
     """Start the operation that imports an uploaded image.
 
     As in LXD, an invalid upload fails the operation rather than the request. A client that used a push `token` can wait
     for the operation with the same secret.
     """
-    requestor = call.caller.author if token is None else token.author
+    requestor = request.caller.author if token is None else token.author
     secret = {} if token is None else {"secret": (token.metadata or {})["secret"]}
 
     async def run(operation: Operation) -> None:
         async with incoming:
             if isinstance(wanted, Invalid):
                 raise wanted
-            fingerprint, size = await call.parts.images.import_upload(incoming, wanted, requestor)
+            fingerprint, size = await request.services.images.import_upload(incoming, wanted, requestor)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)} | secret)
 
-    return call.node.operations.create(
+    return request.node.operations.create(
         kind="task",
         description=DOWNLOADING,
         run=run,
@@ -136,24 +138,24 @@ def _import(
     )
 
 
-async def _create_from_source(call: ApiRequest, body: ImagesPost) -> Response:
+async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response:
     source = body.source
     if source.type == "instance":
         source.type = "container"
     if source.mode == "push" and not source.type:
-        return operation(_create_push_token(call, body))
+        return operation(_create_push_token(request, body))
     if source.type not in ("container", "snapshot", "image", "url"):
         raise NodeError("Invalid images JSON")
     is_snapshot = "/" in source.name
     if source.name and source.type == ("snapshot" if is_snapshot else "container"):
-        member = find_owner(await call.view(), source.name.partition("/")[0])
-        if member != call.node.member:
-            return forward(call, member)
+        member = find_owner(await request.view(), source.name.partition("/")[0])
+        if member != request.node.member:
+            return forward(request, member)
     image_db.check_compressor(body.compression_algorithm)
-    return operation(_download(call, body) if source.type in ("image", "url") else _publish(call, body))
+    return operation(_download(request, body) if source.type in ("image", "url") else _publish(request, body))
 
 
-def _create_push_token(call: ApiRequest, body: ImagesPost) -> Operation:
+def _create_push_token(request: ApiRequest, body: ImagesPost) -> Operation:
     """Create a token that lets another server push an image to this one.
 
     Raises:
@@ -164,18 +166,18 @@ def _create_push_token(call: ApiRequest, body: ImagesPost) -> Operation:
     wanted = UploadOptions(
         public=body.public, properties=body.properties, expected=body.source.fingerprint, aliases=_aliases(body)
     )
-    return pushes.create_token(call.node, wanted, call.caller)
+    return pushes.create_token(request.node, wanted, request.caller)
 
 
-def _download(call: ApiRequest, body: ImagesPost) -> Operation:
+def _download(request: ApiRequest, body: ImagesPost) -> Operation:
     """Start the operation that downloads an image from another server and applies the requested properties."""
-    images, requestor, secret = call.parts.images, call.caller.author, body.source.secret
+    images, requestor, secret = request.services.images, request.caller.author, body.source.secret
     kept = DownloadOptions(auto_update=body.auto_update, public=body.public, record_source=body.source.type == "url")
 
     async def run(operation: Operation) -> None:
         with interruptible():
-            remote, report = await _remote(call, body.source), operation.progress("download_progress")
-            fingerprint = await call.parts.downloads.get(remote, requestor, report, kept, secret=secret)
+            remote, report = await _remote(request, body.source), operation.progress("download_progress")
+            fingerprint = await request.services.downloads.get(remote, requestor, report, kept, secret=secret)
         point_of_no_return()
         size = await images.amend(
             fingerprint,
@@ -188,12 +190,12 @@ def _download(call: ApiRequest, body: ImagesPost) -> Operation:
         )
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
-    return call.node.operations.create(
+    return request.node.operations.create(
         kind="task", description=DOWNLOADING, run=run, deferred_cancel=True, requestor=requestor
     )
 
 
-async def _remote(call: ApiRequest, source: Asked) -> Remote:
+async def _remote(request: ApiRequest, source: Asked) -> Remote:
     """Resolve a request's image source to a remote image.
 
     Raises:
@@ -206,7 +208,7 @@ async def _remote(call: ApiRequest, source: Asked) -> Remote:
     if not source.url:
         raise NodeError("Missing URL")
     return await remote_url.resolve_url(
-        source.url, call.parts.downloads.connection_options(), map(number, host_architectures()), VERSION
+        source.url, request.services.downloads.connection_options(), map(number, host_architectures()), VERSION
     )
 
 
@@ -214,8 +216,8 @@ def _aliases(body: ImagesPost) -> tuple[tuple[str, str], ...]:
     return tuple((alias.name, alias.description) for alias in body.aliases)
 
 
-def _publish(call: ApiRequest, body: ImagesPost) -> Operation:
-    requestor, source = call.caller.author, body.source
+def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
+    requestor, source = request.caller.author, body.source
     wanted = UploadOptions(
         filename=body.filename,
         public=body.public,
@@ -225,14 +227,14 @@ def _publish(call: ApiRequest, body: ImagesPost) -> Operation:
 
     async def run(operation: Operation) -> None:
         _check_source(source)
-        async with call.parts.images.incoming() as incoming:
+        async with request.services.images.incoming() as incoming:
             asked = PublishSource(source.name, body.properties or None, body.compression_algorithm)
             fingerprint, size = await publish(
-                call.node, call.parts.storage, call.parts.images, asked, wanted, incoming, requestor
+                request.node, request.services.storage, request.services.images, asked, wanted, incoming, requestor
             )
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
-    return call.node.operations.create(
+    return request.node.operations.create(
         kind="task", description=DOWNLOADING, run=run, deferred_cancel=True, requestor=requestor
     )
 
@@ -248,132 +250,132 @@ def _check_source(source: Asked) -> None:
         raise NodeError("This is a snapshot")
 
 
-@route("GET", "/1.0/images/<fingerprint>", guest=True, answer=Image)
-async def show_image(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/images/<fingerprint>", allow_untrusted=True, response=Image)
+async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
-    view = await call.view()
-    fingerprint, record = _find(call, view)
+    view = await request.view()
+    fingerprint, record = _find(request, view)
     return sync(_render(view, fingerprint, record), etag=_etag(record))
 
 
-@route("PUT", "/1.0/images/<fingerprint>", body=ImagePut, once=True)
-async def replace_image(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/images/<fingerprint>", body=ImagePut, idempotent=True)
+async def replace_image(request: ApiRequest) -> Response:
     """Replace an image's `auto_update`, `public` and `properties`. Omitted fields become false or empty."""
-    return await _change(call, merges=False)
+    return await _change(request, merges=False)
 
 
-@route("PATCH", "/1.0/images/<fingerprint>", extension="patch", body=ImagePut, once=True)
-async def patch_image(call: ApiRequest) -> Response:
+@blueprint.api_route("PATCH", "/1.0/images/<fingerprint>", extension="patch", body=ImagePut, idempotent=True)
+async def patch_image(request: ApiRequest) -> Response:
     """Update an image, merging properties by key. Omitted fields are unchanged."""
-    return await _change(call, merges=True)
+    return await _change(request, merges=True)
 
 
-@route("DELETE", "/1.0/images/<fingerprint>")
-async def delete_image(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/images/<fingerprint>")
+async def delete_image(request: ApiRequest) -> Response:
     """Delete an image, its aliases, and its files on every member."""
-    given, requestor = call.arguments["fingerprint"], call.caller.author
+    given, requestor = request.arguments["fingerprint"], request.caller.author
 
     async def run(_operation: Operation) -> None:
-        await call.parts.images.delete(given, requestor)
+        await request.services.images.delete(given, requestor)
 
     resources = {"images": [_url(given)]}
     return operation(
-        call.node.operations.create(
+        request.node.operations.create(
             kind="task", description="Deleting image", resources=resources, run=run, requestor=requestor
         )
     )
 
 
-@route("GET", "/1.0/images/<fingerprint>/export", guest=True)
-async def export_image(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/images/<fingerprint>/export", allow_untrusted=True)
+async def export_image(request: ApiRequest) -> Response:
     """Download an image's file, or both files of a split image as multipart, from any member that has them."""
-    view = await call.view()
-    fingerprint, record = _find(call, view)
-    files = call.parts.images.local_files(fingerprint)
+    view = await request.view()
+    fingerprint, record = _find(request, view)
+    files = request.services.images.local_files(fingerprint)
     # Do not forward: only this member knows the token's secret.
-    if files is None and not (record.public or call.caller.trusted):
-        files = await call.parts.images.ensure_local(fingerprint)
+    if files is None and not (record.public or request.caller.trusted):
+        files = await request.services.images.ensure_local(fingerprint)
     if files is None:
-        if call.caller.member is None and (holder := call.parts.images.best_source(fingerprint)) is not None:
-            return forward(call, holder)
+        if request.caller.member is None and (holder := request.services.images.best_source(fingerprint)) is not None:
+            return forward(request, holder)
         raise NodeError("image not available on any online node")
-    return await image_export.send(fingerprint, files, call.headers.get("range", ""))
+    return await image_export.send(fingerprint, files, request.headers.get("range", ""))
 
 
-@route("POST", "/1.0/images/<fingerprint>/export", body=ImageExportPost)
-async def push_image(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", body=ImageExportPost)
+async def push_image(request: ApiRequest) -> Response:
     """Push an image to another server that has issued a token for it."""
-    fingerprint, _record = image_db.find(await call.view(), call.arguments["fingerprint"])
-    files = call.parts.images.local_files(fingerprint)
+    fingerprint, _record = image_db.find(await request.view(), request.arguments["fingerprint"])
+    files = request.services.images.local_files(fingerprint)
     if files is None:
-        if (holder := call.parts.images.best_source(fingerprint)) is not None:
-            return forward(call, holder)
+        if (holder := request.services.images.best_source(fingerprint)) is not None:
+            return forward(request, holder)
         raise NodeError("image not available on any online node")
-    body, way = await call.json(ImageExportPost), call.parts.downloads.connection_options
+    body, way = await request.json(ImageExportPost), request.services.downloads.connection_options
 
     async def run(_operation: Operation) -> None:
         await pushes.send(fingerprint, files, body.target, body.secret, way(body.certificate))
 
-    resources, requestor = {"images": [_url(fingerprint)]}, call.caller.author
+    resources, requestor = {"images": [_url(fingerprint)]}, request.caller.author
     return operation(
-        call.node.operations.create(
+        request.node.operations.create(
             kind="task", description="Sending image", resources=resources, run=run, cancel=True, requestor=requestor
         )
     )
 
 
-@route("POST", "/1.0/images/<fingerprint>/secret")
-async def create_secret(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret")
+async def create_secret(request: ApiRequest) -> Response:
     """Create a token that lets an untrusted client download a private image once."""
-    view = await call.view()
-    fingerprint, _record = image_db.find(view, call.arguments["fingerprint"])
+    view = await request.view()
+    fingerprint, _record = image_db.find(view, request.arguments["fingerprint"])
     return operation(
-        call.node.operations.create(
+        request.node.operations.create(
             kind="token",
             description="Image download token",
             resources={"images": [_url(fingerprint)]},
-            requestor=call.caller.author,
-            caller=call.caller,
+            requestor=request.caller.author,
+            caller=request.caller,
         )
     )
 
 
-@route("POST", "/1.0/images/<fingerprint>/refresh", extension="image_force_refresh")
-async def refresh_image(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/refresh", extension="image_force_refresh")
+async def refresh_image(request: ApiRequest) -> Response:
     """Update an image from its source. `refreshed` in the result tells whether a newer image was found."""
-    fingerprint, _record = image_db.find(await call.view(), call.arguments["fingerprint"])
-    updates, requestor = call.parts.updates, call.caller.author
+    fingerprint, _record = image_db.find(await request.view(), request.arguments["fingerprint"])
+    updates, requestor = request.services.updates, request.caller.author
 
     async def run(operation: Operation) -> None:
         refreshed = await updates.refresh(fingerprint, requestor, operation.progress("download_progress"))
         operation.update(metadata={"refreshed": refreshed})
 
     return operation(
-        call.node.operations.create(kind="task", description="Refreshing image", run=run, requestor=requestor)
+        request.node.operations.create(kind="task", description="Refreshing image", run=run, requestor=requestor)
     )
 
 
-@route("GET", "/internal/images/<fingerprint>/<part>")
-async def send_part(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/internal/images/<fingerprint>/<part>")
+async def send_part(request: ApiRequest) -> Response:
     """Download an image's `metadata` or `rootfs` file. For cluster members only."""
-    if call.caller.member is None:
+    if request.caller.member is None:
         raise Forbidden()
-    files = call.parts.images.local_files(call.arguments["fingerprint"])
-    path = None if files is None else {"metadata": files.image, "rootfs": files.rootfs}.get(call.arguments["part"])
+    files = request.services.images.local_files(request.arguments["fingerprint"])
+    path = None if files is None else {"metadata": files.image, "rootfs": files.rootfs}.get(request.arguments["part"])
     if path is None:
         raise NotFound
     return await image_export.send_file(path, {})
 
 
-async def _change(call: ApiRequest, *, merges: bool) -> Response:
-    view = await call.view()
-    fingerprint, record = image_db.find(view, call.arguments["fingerprint"])
-    call.check_etag_early(_etag(record))
-    body = await call.json(ImagePut)
+async def _change(request: ApiRequest, *, merges: bool) -> Response:
+    view = await request.view()
+    fingerprint, record = image_db.find(view, request.arguments["fingerprint"])
+    request.check_etag_early(_etag(record))
+    body = await request.json(ImagePut)
 
     def rule(tx: Tx) -> None:
         record = image_db.find(tx, fingerprint)[1]
-        call.check_etag(_etag(record))
+        request.check_etag(_etag(record))
         public, auto_update, properties = bool(body.public), bool(body.auto_update), body.properties or {}
         if merges:
             public = record.public if body.public is None else public
@@ -381,19 +383,19 @@ async def _change(call: ApiRequest, *, merges: bool) -> Response:
             properties = record.properties | properties
         image_db.replace(tx, fingerprint, public=public, auto_update=auto_update, properties=properties)
 
-    await call.transact(rule)
+    await request.transact(rule)
     return empty()
 
 
-def _find(call: ApiRequest, view: View) -> tuple[str, Record]:
+def _find(request: ApiRequest, view: View) -> tuple[str, Record]:
     """Look up the image named in the request's path. Private images need a trusted caller or a valid secret."""
-    given = call.arguments["fingerprint"]
-    if not call.caller.trusted and (secret := call.query.get("secret")):
+    given = request.arguments["fingerprint"]
+    if not request.caller.trusted and (secret := request.query.get("secret")):
         with suppress(NodeError):  # An ambiguity error would reveal private images.
             fingerprint, record = image_db.find(view, given)
-            if not record.public and call.parts.images.redeem_secret(_url(fingerprint), secret):
+            if not record.public and request.services.images.redeem_secret(_url(fingerprint), secret):
                 return fingerprint, record
-    return image_db.find(view, given, public_only=not call.caller.trusted)
+    return image_db.find(view, given, public_only=not request.caller.trusted)
 
 
 def _url(fingerprint: str) -> str:

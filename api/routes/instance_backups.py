@@ -1,4 +1,4 @@
-"""The /1.0/containers/NAME/backups endpoints (API extension `container_backup`).
+"""The /1.0/instances/NAME/backups endpoints (API extension `container_backup`).
 
 Any member can list backups. Other requests are forwarded to the member that has the container.
 """
@@ -14,7 +14,7 @@ from lxdnode.api.image_export import send_file
 from lxdnode.api.instance_json import render_backup as show
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import container_url, find_local_container
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
 from lxdnode.node.images.db import check_compressor
@@ -22,26 +22,28 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.records import Backup as Record
 
+blueprint = ApiBlueprint("instance_backups", __name__)
+
 _EXTENSION = "container_backup"
-_PATH = "/1.0/containers/<name>/backups"
+_PATH = "/1.0/instances/<name>/backups"
 
 
-@route("GET", _PATH, extension=_EXTENSION, answer=list[Backup])
-async def list_backups(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", _PATH, extension=_EXTENSION, response=list[Backup])
+async def list_backups(request: ApiRequest) -> Response:
     """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
-    view, name = await call.view(), call.arguments["name"]
+    view, name = await request.view(), request.arguments["name"]
     found = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, name))]
-    if call.recursion:
+    if request.recursion:
         return sync([show(name, backup) for backup in found])
-    return sync([f"{call.containers}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in found])
+    return sync([f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in found])
 
 
-@route("POST", _PATH, extension=_EXTENSION, body=BackupsPost)
-async def create_backup(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", _PATH, extension=_EXTENSION, body=BackupsPost)
+async def create_backup(request: ApiRequest) -> Response:
     """Create a backup of a running or stopped container."""
-    container = await find_local_container(call)
-    body = await call.json(BackupsPost)
-    name = body.name or backup_db.next_name(call.node.store.view(), container.id)
+    container = await find_local_container(request)
+    body = await request.json(BackupsPost)
+    name = body.name or backup_db.next_name(request.node.store.view(), container.id)
     backup_db.check_name(name)
     check_compressor(body.compression_algorithm)
     backup = Record(
@@ -55,9 +57,13 @@ async def create_backup(call: ApiRequest) -> Response:
         "containers": [container_url(container.name)],
         "backups": [f"/1.0/backups/{quote(backup.name, safe='')}"],
     }
-    create, requestor, compressor = call.parts.containers.backups.create, call.caller.author, body.compression_algorithm
+    create, requestor, compressor = (
+        request.services.containers.backups.create,
+        request.caller.author,
+        body.compression_algorithm,
+    )
     return _start_operation(
-        call,
+        request,
         "Backing up container",
         resources,
         lambda _op: create(container.id, backup, requestor, compressor),
@@ -65,65 +71,65 @@ async def create_backup(call: ApiRequest) -> Response:
     )
 
 
-@route("GET", f"{_PATH}/<backup>", extension=_EXTENSION, answer=Backup)
-async def show_backup(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", f"{_PATH}/<backup>", extension=_EXTENSION, response=Backup)
+async def show_backup(request: ApiRequest) -> Response:
     """Get a container backup."""
-    view, name = await call.view(), call.arguments["name"]
-    return sync(show(name, backup_db.find(view, instance_db.find(view, name), call.arguments["backup"])[1]))
+    view, name = await request.view(), request.arguments["name"]
+    return sync(show(name, backup_db.find(view, instance_db.find(view, name), request.arguments["backup"])[1]))
 
 
-@route("POST", f"{_PATH}/<backup>", extension=_EXTENSION, body=BackupPost)
-async def rename_backup(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", f"{_PATH}/<backup>", extension=_EXTENSION, body=BackupPost)
+async def rename_backup(request: ApiRequest) -> Response:
     """Rename a container backup."""
-    container = await find_local_container(call)
-    id, _ = backup_db.find(call.node.store.view(), container.id, call.arguments["backup"])
-    body = await call.json(BackupPost)
+    container = await find_local_container(request)
+    id, _ = backup_db.find(request.node.store.view(), container.id, request.arguments["backup"])
+    body = await request.json(BackupPost)
     backup_db.check_name(body.name)
-    rename = call.parts.containers.backups.rename
+    rename = request.services.containers.backups.rename
     return _start_operation(
-        call,
+        request,
         "Renaming container backup",
         {"containers": [container_url(container.name)]},
-        lambda _op: rename(container.id, id, body.name, call.caller.author),
+        lambda _op: rename(container.id, id, body.name, request.caller.author),
     )
 
 
-@route("DELETE", f"{_PATH}/<backup>", extension=_EXTENSION)
-async def delete_backup(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", f"{_PATH}/<backup>", extension=_EXTENSION)
+async def delete_backup(request: ApiRequest) -> Response:
     """Delete a container backup."""
-    container = await find_local_container(call)
-    id, _ = backup_db.find(call.node.store.view(), container.id, call.arguments["backup"])
-    delete = call.parts.containers.backups.delete
+    container = await find_local_container(request)
+    id, _ = backup_db.find(request.node.store.view(), container.id, request.arguments["backup"])
+    delete = request.services.containers.backups.delete
     return _start_operation(
-        call,
+        request,
         "Removing container backup",
         {"container": [container_url(container.name)]},
-        lambda _op: delete(container.id, id, call.caller.author),
+        lambda _op: delete(container.id, id, request.caller.author),
     )
 
 
-@route("GET", f"{_PATH}/<backup>/export", extension=_EXTENSION)
-async def export_backup(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", f"{_PATH}/<backup>/export", extension=_EXTENSION)
+async def export_backup(request: ApiRequest) -> Response:
     """Download a container backup as a tarball."""
-    container = await find_local_container(call)
-    id, _ = backup_db.find(call.node.store.view(), container.id, call.arguments["backup"])
-    return await send_file(call.parts.containers.backups.path(id), {}, call.headers.get("range", ""))
+    container = await find_local_container(request)
+    id, _ = backup_db.find(request.node.store.view(), container.id, request.arguments["backup"])
+    return await send_file(request.services.containers.backups.path(id), {}, request.headers.get("range", ""))
 
 
 def _start_operation(
-    call: ApiRequest,
+    request: ApiRequest,
     description: str,
     resources: dict[str, list[str]],
     run: Callable[[Any], Awaitable[None]],
     deferred_cancel: bool = False,
 ) -> Response:
     return operation(
-        call.node.operations.create(
+        request.node.operations.create(
             kind="task",
             description=description,
             resources=resources,
             run=run,
             deferred_cancel=deferred_cancel,
-            requestor=call.caller.author,
+            requestor=request.caller.author,
         )
     )

@@ -1,4 +1,4 @@
-"""The /1.0/containers/NAME/files endpoints, for running and stopped containers.
+"""The /1.0/instances/NAME/files endpoints, for running and stopped containers.
 
 The runtime driver confines path resolution to the container's root file system.
 """
@@ -16,7 +16,7 @@ from quart.wrappers import Response
 from lxdnode.api.image_export import parse_range
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
@@ -25,6 +25,8 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances.files import check_write_persists, open_root
 from lxdnode.node.instances.records import Expanded
 
+blueprint = ApiBlueprint("instance_files", __name__)
+
 _CHUNK = 2**20
 """Bytes per read or write in a worker thread. With 256 KiB, throughput drops by a third."""
 _MAX_UNSIZED_BYTES = 64 * 2**20
@@ -32,13 +34,13 @@ _MAX_UNSIZED_BYTES = 64 * 2**20
 T = TypeVar("T")
 
 
-@route("GET", "/1.0/containers/<name>/files")
-async def read_file(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/instances/<name>/files")
+async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from a container."""
-    container = await find_local_container(call)
-    path = _path(call)
+    container = await find_local_container(request)
+    path = _path(request)
     try:
-        status, content = await _in_root(call, container, lambda root: _read(root, path), _open_descriptors)
+        status, content = await _in_root(request, container, lambda root: _read(root, path), _open_descriptors)
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(f"File '{path}' not found") from None
     headers = _headers(status)
@@ -50,7 +52,7 @@ async def read_file(call: ApiRequest) -> Response:
     headers["Content-Disposition"] = f"inline;filename={name}"
     if isinstance(content, str):
         return raw(os.fsencode(content) + b"\n", headers)
-    found = parse_range(call.headers.get("range", ""), len(content) if isinstance(content, bytes) else status.size)
+    found = parse_range(request.headers.get("range", ""), len(content) if isinstance(content, bytes) else status.size)
     if isinstance(content, bytes):
         return found.to_response(content[found.first : found.first + found.length], headers)
     return found.to_response(_stream(container.id, content, found.first, found.length), headers)
@@ -122,23 +124,23 @@ async def _stream(container: str, descriptor: int, first: int, size: int) -> Asy
         await close(container, descriptor)
 
 
-@route("POST", "/1.0/containers/<name>/files")
-async def write_file(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/instances/<name>/files")
+async def write_file(request: ApiRequest) -> Response:
     """Create or write a file, directory or symlink in a container."""
-    container = await find_local_container(call)
-    path, attributes = _path(call), _attributes(call)
-    kind, write = call.headers.get("x-lxd-type", "") or "file", call.headers.get("x-lxd-write", "") or "overwrite"
+    container = await find_local_container(request)
+    path, attributes = _path(request), _attributes(request)
+    kind, write = request.headers.get("x-lxd-type", "") or "file", request.headers.get("x-lxd-write", "") or "overwrite"
     if write not in ("overwrite", "append"):
         raise Invalid(f"Bad file write mode: {write}")
-    check_write_persists(call.node, call.parts.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, container)
     try:
         if kind == "file":
-            await _write(call, container, path, attributes, write == "append")
+            await _write(request, container, path, attributes, write == "append")
         elif kind == "directory":
-            await _in_root(call, container, lambda root: root.make_directory(path, attributes))
+            await _in_root(request, container, lambda root: root.make_directory(path, attributes))
         elif kind == "symlink":
-            target = (await call.body()).decode()
-            await _in_root(call, container, lambda root: root.make_symlink(path, target, attributes))
+            target = (await request.body()).decode()
+            await _in_root(request, container, lambda root: root.make_symlink(path, target, attributes))
         else:
             raise Invalid(f"Bad file type: {kind}")
     except (FileNotFoundError, NotADirectoryError):
@@ -147,13 +149,13 @@ async def write_file(call: ApiRequest) -> Response:
         raise NodeError("Path already exists as a directory") from None
     except OSError as error:
         raise NodeError(f"File '{path}' cannot be written: {error.strerror}") from None
-    check_write_persists(call.node, call.parts.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, container)
     return empty()
 
 
-async def _write(call: ApiRequest, container: Expanded, path: str, attributes: Attributes, append: bool) -> None:
+async def _write(request: ApiRequest, container: Expanded, path: str, attributes: Attributes, append: bool) -> None:
     """Stream the request body into a file in the container. A small body needs only two worker thread calls."""
-    pieces = _pieces(call.stream())
+    pieces = _pieces(request.stream())
     first = await anext(pieces)
 
     def begin(root: Root) -> int:
@@ -165,7 +167,7 @@ async def _write(call: ApiRequest, container: Expanded, path: str, attributes: A
             raise
         return descriptor
 
-    descriptor = await _in_root(call, container, begin, lambda opened: [opened])
+    descriptor = await _in_root(request, container, begin, lambda opened: [opened])
     try:
         async for piece in pieces:
             await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(container.id))
@@ -190,22 +192,22 @@ def _write_all(descriptor: int, data: bytes) -> None:
         view = view[os.write(descriptor, view) :]
 
 
-@route("DELETE", "/1.0/containers/<name>/files", extension="file_delete")
-async def delete_file(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/files", extension="file_delete")
+async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in a container."""
-    container = await find_local_container(call)
-    path = _path(call)
-    check_write_persists(call.node, call.parts.containers.runner, container)
+    container = await find_local_container(request)
+    path = _path(request)
+    check_write_persists(request.node, request.services.containers.runner, container)
     try:
-        await _in_root(call, container, lambda root: root.delete(path))
+        await _in_root(request, container, lambda root: root.delete(path))
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(f"File '{path}' not found") from None
-    check_write_persists(call.node, call.parts.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, container)
     return empty()
 
 
 async def _in_root(
-    call: ApiRequest,
+    request: ApiRequest,
     container: Expanded,
     work: Callable[[Root], T],
     descriptors: Callable[[T], list[int]] = lambda _: [],
@@ -216,7 +218,7 @@ async def _in_root(
     """
 
     def do() -> T:
-        with open_root(call.node, call.parts.containers.runner, container.id) as root:
+        with open_root(request.node, request.services.containers.runner, container.id) as root:
             return work(root)
 
     try:
@@ -225,13 +227,13 @@ async def _in_root(
         raise
     except OSError as error:
         kind = Forbidden if isinstance(error, PermissionError) else NodeError
-        raise kind(f"File '{_path(call)}': {error.strerror}") from None
+        raise kind(f"File '{_path(request)}': {error.strerror}") from None
     except DriverError as error:
         raise NodeError(str(error)) from None
 
 
-def _path(call: ApiRequest) -> str:
-    path = call.query.get("path", "")
+def _path(request: ApiRequest) -> str:
+    path = request.query.get("path", "")
     if not path:
         raise Invalid("missing path argument")
     if "\0" in path:
@@ -248,14 +250,14 @@ def _headers(status: Status) -> dict[str, Any]:
     }
 
 
-def _attributes(call: ApiRequest) -> Attributes:
+def _attributes(request: ApiRequest) -> Attributes:
     """Parse the X-LXD-uid, X-LXD-gid and X-LXD-mode headers, ignoring values that are not numbers.
 
     The mode is octal only if it has a leading 0.
     """
 
     def parse(name: str) -> int | None:
-        text = call.headers.get(name, "")
+        text = request.headers.get(name, "")
         if not text.isdecimal():
             return None
         try:

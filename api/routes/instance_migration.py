@@ -51,7 +51,7 @@ class Origin(Protocol):
 
 
 async def send_container(
-    call: ApiRequest,
+    request: ApiRequest,
     container: Expanded,
     target: Target | None,
     *,
@@ -66,31 +66,31 @@ async def send_container(
         live: Include the running processes, if the sink asks for them.
     """
     live = live and (target is None or CRIU_SOCKET in target.secrets)
-    send = call.parts.containers.migrations.send
+    send = request.services.containers.migrations.send
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
         await send(container.id, snapshot, container_only, sockets, report, live)
 
     description = "Transferring snapshot" if snapshot else "Migrating container"
     resources = {"containers": [instance_db.url(container.name)]}
-    return await _send(call, description, resources, work, target, LIVE_SOCKET_NAMES if live else SOCKET_NAMES)
+    return await _send(request, description, resources, work, target, LIVE_SOCKET_NAMES if live else SOCKET_NAMES)
 
 
 async def send_volume(
-    call: ApiRequest, pool: str, name: str, source: volume_copies.CopySource, target: Target | None
+    request: ApiRequest, pool: str, name: str, source: volume_copies.CopySource, target: Target | None
 ) -> Response:
     """Start the operation that sends a local custom volume to another server, and return its 202 response."""
-    send = call.parts.storage.migrations.send
+    send = request.services.storage.migrations.send
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
         await send(source, sockets, report)
 
     resources = {"storage_volumes": [f"/1.0/storage_volumes/{pool}/volumes/custom/{name}"]}
-    return await _send(call, "Migrating storage volume", resources, work, target)
+    return await _send(request, "Migrating storage volume", resources, work, target)
 
 
 async def _send(
-    call: ApiRequest,
+    request: ApiRequest,
     description: str,
     resources: Resources,
     work: Work,
@@ -98,14 +98,14 @@ async def _send(
     names: Sequence[str] = SOCKET_NAMES,
 ) -> Response:
     if target is None:
-        return answer(_start_listening(call, description, resources, work, names, cancel=True))
+        return answer(_start_listening(request, description, resources, work, names, cancel=True))
     unknown = sorted(set(target.secrets) - set(LIVE_SOCKET_NAMES))
     if unknown:
         raise NodeError(f"Unknown secret provided: {unknown[0]}")
-    return await _push(call, description, resources, work, target)
+    return await _push(request, description, resources, work, target)
 
 
-async def _push(call: ApiRequest, description: str, resources: Resources, work: Work, target: Target) -> Response:
+async def _push(request: ApiRequest, description: str, resources: Resources, work: Work, target: Target) -> Response:
     """Start a push migration, and return its response once the sink's websockets are connected.
 
     A connection failure fails the request itself.
@@ -123,14 +123,14 @@ async def _push(call: ApiRequest, description: str, resources: Resources, work: 
         finally:
             connected.set()
 
-    started = _start_operation(call, description, resources, dial, cancel=True)
+    started = _start_operation(request, description, resources, dial, cancel=True)
     await connected.wait()
     if failures:
         raise failures[0]
     return answer(started)
 
 
-async def receive_container(call: ApiRequest, source: Source, wanted: instance_db.ContainerSpec) -> Response:
+async def receive_container(request: ApiRequest, source: Source, wanted: instance_db.ContainerSpec) -> Response:
     """Start the operation that creates a container from a migration, and return its 202 response.
 
     In push mode, the container's record is created before the response is sent.
@@ -142,13 +142,13 @@ async def receive_container(call: ApiRequest, source: Source, wanted: instance_d
     stored = source.live
     live = stored and (source.mode == "push" or CRIU_SOCKET in source.secrets)
     if live:
-        call.parts.containers.migrations.require_criu("destination")
+        request.services.containers.migrations.require_criu("destination")
     if source.type != "copy":  # Cluster members have the same pools.
-        wanted = migration_manager.with_local_pool(call.node.store.view(), wanted)
-    own = call.parts.containers
+        wanted = migration_manager.with_local_pool(request.node.store.view(), wanted)
+    own = request.services.containers
     # Dry run: LXD reports these errors in the response.
-    instance_db.reserve(Tx(call.node.log.state), new_id(), wanted, own.host, "")
-    receive, requestor = own.migrations.receive, call.caller.author
+    instance_db.reserve(Tx(request.node.log.state), new_id(), wanted, own.host, "")
+    receive, requestor = own.migrations.receive, request.caller.author
     reserved = trio.Event()
 
     async def work(operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
@@ -159,22 +159,22 @@ async def receive_container(call: ApiRequest, source: Source, wanted: instance_d
 
     resources = {"containers": [instance_db.url(wanted.name)]}
     if source.type == "copy":
-        return _pull(call, "Creating container", resources, work, await _from_member(call, source, wanted.name))
+        return _pull(request, "Creating container", resources, work, await _from_member(request, source, wanted.name))
     response = _receive(
-        call, "Creating container", resources, work, source, LIVE_SOCKET_NAMES if live else SOCKET_NAMES
+        request, "Creating container", resources, work, source, LIVE_SOCKET_NAMES if live else SOCKET_NAMES
     )
     if source.mode == "push":  # In pull mode the sink connects first, which may fail.
         await reserved.wait()
     return response
 
 
-async def _from_member(call: ApiRequest, source: Source, name: str) -> Dial:
+async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
     """Ask the member that has a copy's source to send it, and return a function that connects to that operation.
 
     The copy is never live, because the source keeps running. The member is authenticated by its own key, because
     removed members also have the cluster key.
     """
-    view = call.node.store.view()
+    view = request.node.store.view()
     container, is_snapshot, snapshot = source.source.partition("/")
     member = find_member(view, instance_db.owner(view, container))
     if member is None:
@@ -186,26 +186,26 @@ async def _from_member(call: ApiRequest, source: Source, name: str) -> Dial:
         "live": False,
         "container_only": source.container_only or source.instance_only,
     }
-    headers = {key.decode(): value.decode() for key, value in identity_headers(call.caller)}
-    answer = await call.node.peers.request(member.number, "POST", path, body, headers)
+    headers = {key.decode(): value.decode() for key, value in identity_headers(request.caller)}
+    answer = await request.node.peers.request(member.number, "POST", path, body, headers)
     sending = answer.metadata()
-    connect = partial(call.node.peers.connect, member.number)
+    connect = partial(request.node.peers.connect, member.number)
     return partial(connect_member_operation, connect, sending["id"], sending["metadata"])
 
 
-def receive_volume(call: ApiRequest, source: Origin, target: volume_copies.CopyTarget) -> Response:
+def receive_volume(request: ApiRequest, source: Origin, target: volume_copies.CopyTarget) -> Response:
     """Start the operation that creates a custom volume from a migration, and return its 202 response."""
-    receive = call.parts.storage.migrations.receive
+    receive = request.services.storage.migrations.receive
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
         await receive(target, sockets, report)
 
     description = "Creating storage volume" if source.mode == "push" else "Copying storage volume"
-    return _receive(call, description, None, work, source)
+    return _receive(request, description, None, work, source)
 
 
 def _receive(
-    call: ApiRequest,
+    request: ApiRequest,
     description: str,
     resources: Resources,
     work: Work,
@@ -214,20 +214,20 @@ def _receive(
 ) -> Response:
     """Start a migration sink that waits for the source to connect (push) or connects to it (pull)."""
     if source.mode == "push":
-        return answer(_start_listening(call, description, resources, work, names))
+        return answer(_start_listening(request, description, resources, work, names))
     _check_secrets(source.secrets)
     # Ignore unknown names: the source chooses them, and each websocket can buffer a message.
     secrets = {name: secret for name, secret in source.secrets.items() if name in LIVE_SOCKET_NAMES}
     dial = partial(connect_operation, source.operation, secrets, source.certificate)
-    return _pull(call, description, resources, work, dial)
+    return _pull(request, description, resources, work, dial)
 
 
-def _pull(call: ApiRequest, description: str, resources: Resources, work: Work, dial: Dial) -> Response:
+def _pull(request: ApiRequest, description: str, resources: Resources, work: Work, dial: Dial) -> Response:
     async def pull(operation: Operation) -> None:
         async with dial() as sockets:
             await work(operation, sockets, operation.progress(_PROGRESS))
 
-    return answer(_start_operation(call, description, resources, pull))
+    return answer(_start_operation(request, description, resources, pull))
 
 
 def _check_secrets(secrets: Iterable[str]) -> None:
@@ -237,7 +237,7 @@ def _check_secrets(secrets: Iterable[str]) -> None:
 
 
 def _start_listening(
-    call: ApiRequest, description: str, resources: Resources, work: Work, names: Sequence[str], cancel: bool = False
+    request: ApiRequest, description: str, resources: Resources, work: Work, names: Sequence[str], cancel: bool = False
 ) -> Operation:
     """Start a migration operation that waits for the peer to connect, publishing its websocket secrets."""
     sockets = OperationWebsockets(names)
@@ -245,18 +245,18 @@ def _start_listening(
     async def run(operation: Operation) -> None:
         await work(operation, sockets, operation.progress(_PROGRESS))
 
-    return _start_operation(call, description, resources, run, sockets, cancel)
+    return _start_operation(request, description, resources, run, sockets, cancel)
 
 
 def _start_operation(
-    call: ApiRequest,
+    request: ApiRequest,
     description: str,
     resources: Resources,
     run: Callable[[Operation], Awaitable[None]],
     sockets: OperationWebsockets | None = None,
     cancel: bool = False,
 ) -> Operation:
-    return call.node.operations.create(
+    return request.node.operations.create(
         kind="websocket" if sockets else "task",
         description=description,
         resources=resources,
@@ -265,6 +265,6 @@ def _start_operation(
         run=run,
         cancel=cancel,
         deferred_cancel=not cancel,  # A source can stop anywhere, while a sink has to roll back.
-        requestor=call.caller.author,
-        caller=call.caller,
+        requestor=request.caller.author,
+        caller=request.caller,
     )

@@ -1,4 +1,4 @@
-"""The /1.0/containers/NAME/snapshots endpoints.
+"""The /1.0/instances/NAME/snapshots endpoints.
 
 Any member can read snapshots. Changes to their data are forwarded to the member that has the container.
 """
@@ -10,7 +10,7 @@ from quart.wrappers import Response
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.api.request import INSTANCES, ApiRequest
 from lxdnode.api.responses import etag_of, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_container
 from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
@@ -22,28 +22,32 @@ from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.timeutil import expiry_seconds
 
-_PATH = "/1.0/containers/<name>/snapshots"
+blueprint = ApiBlueprint("instance_snapshots", __name__)
+
+_PATH = "/1.0/instances/<name>/snapshots"
 
 
-@route("GET", _PATH, answer=list[Snapshot])
-async def list_snapshots(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", _PATH, response=list[Snapshot])
+async def list_snapshots(request: ApiRequest) -> Response:
     """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
-    view, name = await call.view(), call.arguments["name"]
+    view, name = await request.view(), request.arguments["name"]
     id = instance_db.find(view, name)
     found = snapshot_db.list_snapshots(view, id)
-    if call.recursion:
+    if request.recursion:
         return sync([render_snapshot(view, id, snapshot) for _, snapshot in found])
-    return sync([f"{call.containers}/{quote(name)}/snapshots/{quote(snapshot.name, safe='')}" for _, snapshot in found])
+    return sync(
+        [f"{request.instances_url}/{quote(name)}/snapshots/{quote(snapshot.name, safe='')}" for _, snapshot in found]
+    )
 
 
-@route("POST", _PATH, body=SnapshotsPost)
-async def create_snapshot(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", _PATH, body=SnapshotsPost)
+async def create_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a running or stopped container."""
-    container = await find_local_container(call)
-    body = await call.json(SnapshotsPost)
+    container = await find_local_container(request)
+    body = await request.json(SnapshotsPost)
     if body.name:
         check_name(body.name)
-    parts, requestor = call.parts, call.caller.author
+    parts, requestor = request.services, request.caller.author
     expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)
 
     async def create(operation: Operation) -> None:
@@ -51,63 +55,63 @@ async def create_snapshot(call: ApiRequest) -> Response:
         made = f"{INSTANCES}/{quote(container.name)}/snapshots/{quote(name, safe='')}"
         operation.update(resources={**(operation.resources or {}), "instances_snapshots": [made]})
 
-    return start_operation(call, "Snapshotting container", container.name, create, deferred_cancel=not body.stateful)
+    return start_operation(request, "Snapshotting container", container.name, create, deferred_cancel=not body.stateful)
 
 
-@route("GET", f"{_PATH}/<snapshot>", answer=Snapshot)
-async def read_snapshot(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", f"{_PATH}/<snapshot>", response=Snapshot)
+async def read_snapshot(request: ApiRequest) -> Response:
     """Get a container snapshot and its ETag."""
-    view = await call.view()
-    id = instance_db.find(view, call.arguments["name"])
-    _, snapshot = snapshot_db.find(view, id, call.arguments["snapshot"])
+    view = await request.view()
+    id = instance_db.find(view, request.arguments["name"])
+    _, snapshot = snapshot_db.find(view, id, request.arguments["snapshot"])
     return sync(render_snapshot(view, id, snapshot), etag=etag_of([snapshot.expires_at]))
 
 
-@route("PUT", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
-async def replace_snapshot(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+async def replace_snapshot(request: ApiRequest) -> Response:
     """Set a snapshot's expiry date. Without a date, the snapshot never expires."""
-    return await _set_expiry(call, keep_if_absent=False)
+    return await _set_expiry(request, keep_if_absent=False)
 
 
-@route("PATCH", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
-async def patch_snapshot(call: ApiRequest) -> Response:
+@blueprint.api_route("PATCH", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+async def patch_snapshot(request: ApiRequest) -> Response:
     """Set a snapshot's expiry date, if the request has one."""
-    return await _set_expiry(call, keep_if_absent=True)
+    return await _set_expiry(request, keep_if_absent=True)
 
 
-async def _set_expiry(call: ApiRequest, *, keep_if_absent: bool) -> Response:
+async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
     """Commit a snapshot's expiry date without forwarding, and return an empty operation, as LXD's clients expect."""
-    body, name = await call.json(SnapshotPut), call.arguments["name"]
+    body, name = await request.json(SnapshotPut), request.arguments["name"]
 
     def change(tx: Tx) -> None:
         container = instance_db.find(tx, name)
-        id, snapshot = snapshot_db.find(tx, container, call.arguments["snapshot"])
-        call.check_etag(etag_of([snapshot.expires_at]))
+        id, snapshot = snapshot_db.find(tx, container, request.arguments["snapshot"])
+        request.check_etag(etag_of([snapshot.expires_at]))
         if body.expires_at or not keep_if_absent:
             snapshot_db.set_expiry(tx, container, id, expiry_seconds(body.expires_at) if body.expires_at else 0.0)
 
     async def already_done(_operation: Operation) -> None:
         pass
 
-    await call.transact(change)
-    return start_operation(call, "Updating snapshot", name, already_done)
+    await request.transact(change)
+    return start_operation(request, "Updating snapshot", name, already_done)
 
 
-@route("POST", f"{_PATH}/<snapshot>", body=SnapshotPost)
-async def rename_snapshot(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", f"{_PATH}/<snapshot>", body=SnapshotPost)
+async def rename_snapshot(request: ApiRequest) -> Response:
     """Rename a container snapshot, or migrate it to another server."""
-    container = await find_local_container(call)
-    view, old = call.node.store.view(), call.arguments["snapshot"]
+    container = await find_local_container(request)
+    view, old = request.node.store.view(), request.arguments["snapshot"]
     snapshot_db.find(view, container.id, old)
-    body = await call.json(SnapshotPost)
+    body = await request.json(SnapshotPost)
     if body.migration:
         _check_migration(container.name, body)
-        return await send_container(call, container, body.target, snapshot=old)
+        return await send_container(request, container, body.target, snapshot=old)
     check_name(body.name)
     snapshot_db.check_name_available(view, f"{container.name}/{body.name}")
-    rename, requestor = call.parts.containers.snapshots.rename, call.caller.author
+    rename, requestor = request.services.containers.snapshots.rename, request.caller.author
     return start_operation(
-        call, "Renaming snapshot", container.name, lambda _op: rename(container.id, old, body.name, requestor)
+        request, "Renaming snapshot", container.name, lambda _op: rename(container.id, old, body.name, requestor)
     )
 
 
@@ -120,13 +124,13 @@ def _check_migration(container: str, body: SnapshotPost) -> None:
         )
 
 
-@route("DELETE", f"{_PATH}/<snapshot>")
-async def delete_snapshot(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", f"{_PATH}/<snapshot>")
+async def delete_snapshot(request: ApiRequest) -> Response:
     """Delete a container snapshot."""
-    container = await find_local_container(call)
-    name = call.arguments["snapshot"]
-    snapshot_db.find(call.node.store.view(), container.id, name)
-    delete, requestor = call.parts.containers.snapshots.delete, call.caller.author
+    container = await find_local_container(request)
+    name = request.arguments["snapshot"]
+    snapshot_db.find(request.node.store.view(), container.id, name)
+    delete, requestor = request.services.containers.snapshots.delete, request.caller.author
     return start_operation(
-        call, "Deleting snapshot", f"{container.name}/{name}", lambda _op: delete(container.id, name, requestor)
+        request, "Deleting snapshot", f"{container.name}/{name}", lambda _op: delete(container.id, name, requestor)
     )

@@ -1,4 +1,4 @@
-"""The /1.0/containers endpoints. Any member serves them for the whole cluster."""
+"""The /1.0/instances endpoints. Any member serves them for the whole cluster."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_container, send_container
 from lxdnode.api.types.instances import (
     ChangedProfile,
@@ -40,31 +40,33 @@ from lxdnode.node.operations.operations import Operation
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 
+blueprint = ApiBlueprint("instances", __name__)
+
 BACKUP = "application/octet-stream"
 _rendered = ContainerJsonCache()
 
 
-@route("GET", "/1.0/containers", answer=list[Container])
-async def list_containers(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/instances", response=list[Container])
+async def list_containers(request: ApiRequest) -> Response:
     """List the containers sorted by name, as URLs or, with `recursion`, as objects.
 
     `filter` restricts the list. With `recursion=2`, each object includes `state`, `snapshots` and `backups`.
     """
-    view = await call.view()
+    view = await request.view()
     found = sorted((container.name, id) for id, container in view.all(CONTAINERS))
-    live_state = _live_state(call, call.node.members.reachable())
-    if not _includes_containers(call.query.get("instance-type", "")):
+    live_state = _live_state(request, request.node.members.reachable())
+    if not _includes_containers(request.query.get("instance-type", "")):
         found = []
-    text = call.query.get("filter", "")
+    text = request.query.get("filter", "")
     if text:
         found = await apply_filter(
             text, ((one, render_container(view, expand(view, one[1]), live_state)) for one in found)
         )
-    if not call.recursion:
-        return sync([f"{call.containers}/{quote(name)}" for name, _ in found])
+    if not request.recursion:
+        return sync([f"{request.instances_url}/{quote(name)}" for name, _ in found])
     ids = [id for _, id in found]
-    if call.query["recursion"] == "2":
-        return sync(await _render_full(call, view, ids))
+    if request.query["recursion"] == "2":
+        return sync(await _render_full(request, view, ids))
     return sync(await _rendered.render_all(view, ids, live_state))
 
 
@@ -79,13 +81,15 @@ def _includes_containers(kind: str) -> bool:
     return kind != "virtual-machine"
 
 
-async def _render_full(call: ApiRequest, view: View, ids: list[str]) -> msgspec.Raw:
+async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgspec.Raw:
     """Render containers with their state, snapshots and backups (API extension `container_full`).
 
     Containers on a member that does not respond have status Error and a null state.
     """
     members = {id: container.member for id, container in view.all(CONTAINERS)}
-    found = await states.states_by_member(call.node, call.parts.containers.runner, view, {members[id] for id in ids})
+    found = await states.states_by_member(
+        request.node, request.services.containers.runner, view, {members[id] for id in ids}
+    )
 
     def more(id: str) -> dict[str, Any]:
         snapshots = [render_snapshot(view, id, one) for _, one in snapshot_db.list_snapshots(view, id)]
@@ -93,80 +97,88 @@ async def _render_full(call: ApiRequest, view: View, ids: list[str]) -> msgspec.
         backups = [render_backup(name, one) for _, one in backup_db.list_backups(view, id)]
         return {"state": found.get(members[id], {}).get(id), "snapshots": snapshots, "backups": backups}
 
-    return await _rendered.render_all(view, ids, _live_state(call, found), more)
+    return await _rendered.render_all(view, ids, _live_state(request, found), more)
 
 
-@route("POST", "/1.0/containers", target=True, body=ContainersPost)
-async def create_container(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/instances", target=True, body=ContainersPost)
+async def create_container(request: ApiRequest) -> Response:
     """Create a container on the member `target`, or by default on the member with the fewest containers.
 
     By default, a copy is created on the member that has its source.
     """
-    if call.headers.get("content-type", "") == BACKUP:
-        return await _import(call)
-    body = await call.json(ContainersPost)
+    if request.headers.get("content-type", "") == BACKUP:
+        return await _import(request)
+    body = await request.json(ContainersPost)
     if body.type == "virtual-machine":
         raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
     if body.type not in ("", "container"):
         raise Invalid("Invalid instance type")
-    view = await call.view()
-    member = creation.member_for(view, call.node, body, call.query.get("target", ""), call.caller.member is not None)
-    if member != call.node.member:
-        return forward(call, member)
-    wanted, origin = creation.resolve_request(view, call.node, body)
+    view = await request.view()
+    member = creation.member_for(
+        view, request.node, body, request.query.get("target", ""), request.caller.member is not None
+    )
+    if member != request.node.member:
+        return forward(request, member)
+    wanted, origin = creation.resolve_request(view, request.node, body)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
-        return await receive_container(call, body.source, wanted)
-    parts, requestor = call.parts, call.caller.author
+        return await receive_container(request, body.source, wanted)
+    parts, requestor = request.services, request.caller.author
 
     async def create(operation: Operation) -> None:
         id = await creation.create(parts.node, parts.containers, parts.downloads, wanted, origin, operation, requestor)
         if body.start:
             await parts.containers.start(id)
 
-    return start_operation(call, "Creating container", wanted.name, create, *origin.resources, deferred_cancel=True)
+    return start_operation(request, "Creating container", wanted.name, create, *origin.resources, deferred_cancel=True)
 
 
-async def _import(call: ApiRequest) -> Response:
+async def _import(request: ApiRequest) -> Response:
     """Create a container from an uploaded backup tarball, on the member `target` or on this one.
 
     X-LXD-name and X-LXD-pool override the backup's name and pool. A configuration that grants host privileges requires
     `trusted=true` or the `backups.trusted` setting.
     """
-    view, target = await call.view(), call.query.get("target", "")
-    member = creation.choose_member(view, call.node, target, forwarded=True)
-    if member != call.node.member:
-        return forward(call, member)
-    tarball = await importer.receive(call.parts.containers.backups.directory, call.stream())
+    view, target = await request.view(), request.query.get("target", "")
+    member = creation.choose_member(view, request.node, target, forwarded=True)
+    if member != request.node.member:
+        return forward(request, member)
+    tarball = await importer.receive(request.services.containers.backups.directory, request.stream())
     options = importer.ImportOptions(
-        name=call.headers.get("x-lxd-name", ""),
-        pool=call.headers.get("x-lxd-pool", ""),
-        trusted=is_true(call.query.get("trusted")) or call.node.settings.flag("backups.trusted"),
+        name=request.headers.get("x-lxd-name", ""),
+        pool=request.headers.get("x-lxd-pool", ""),
+        trusted=is_true(request.query.get("trusted")) or request.node.settings.flag("backups.trusted"),
     )
 
     async def restore(operation: Operation) -> None:
-        await importer.restore(call.node, call.parts.containers, tarball, operation.id, call.caller.author, options)
+        await importer.restore(
+            request.node, request.services.containers, tarball, operation.id, request.caller.author, options
+        )
 
-    return start_operation(call, "Restoring backup", options.name or tarball.index.name, restore, deferred_cancel=True)
+    return start_operation(
+        request, "Restoring backup", options.name or tarball.index.name, restore, deferred_cancel=True
+    )
 
 
-@route("GET", "/1.0/containers/<name>", answer=Container)
-async def show_container(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/instances/<name>", response=Container)
+async def show_container(request: ApiRequest) -> Response:
     """Get a container and its ETag."""
-    view = await call.view()
-    found = expand(view, instance_db.find(view, call.arguments["name"]))
-    return sync(render_container(view, found, _live_state(call, call.node.members.reachable())), etag=_etag(found))
+    view = await request.view()
+    found = expand(view, instance_db.find(view, request.arguments["name"]))
+    return sync(
+        render_container(view, found, _live_state(request, request.node.members.reachable())), etag=_etag(found)
+    )
 
 
-@route("PUT", "/1.0/containers/<name>", body=ContainerPut)
-async def replace_container(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/instances/<name>", body=ContainerPut)
+async def replace_container(request: ApiRequest) -> Response:
     """Replace a container's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
-    container = await find_local_container(call)
-    call.check_etag(_etag(container))
-    body = await call.json(ContainerPut)
+    container = await find_local_container(request)
+    request.check_etag(_etag(container))
+    body = await request.json(ContainerPut)
     if body.restore:
-        restore, requestor = call.parts.containers.snapshots.restore, call.caller.author
+        restore, requestor = request.services.containers.snapshots.restore, request.caller.author
         return start_operation(
-            call,
+            request,
             "Restoring snapshot",
             container.name,
             lambda _op: restore(container.id, body.restore, body.stateful, requestor),
@@ -180,20 +192,22 @@ async def replace_container(call: ApiRequest) -> Response:
             "ephemeral": bool(body.ephemeral),
             "description": body.description or "",
         }
-        await _update(call, container.id, lambda old: fields | _kept_architecture(old, body))
+        await _update(request, container.id, lambda old: fields | _kept_architecture(old, body))
 
-    return start_operation(call, "Updating container", container.name, update)
+    return start_operation(request, "Updating container", container.name, update)
 
 
-@route("PATCH", "/1.0/containers/<name>", extension="patch", body=ContainerPut)
-async def patch_container(call: ApiRequest) -> Response:
+@blueprint.api_route("PATCH", "/1.0/instances/<name>", extension="patch", body=ContainerPut)
+async def patch_container(request: ApiRequest) -> Response:
     """Update a container, merging config by key and devices by name. Omitted fields are unchanged."""
-    container = await find_local_container(call)
-    call.check_etag(_etag(container))
-    body = await call.json(ContainerPut)
+    container = await find_local_container(request)
+    request.check_etag(_etag(container))
+    body = await request.json(ContainerPut)
     if body.restore:
         raise Invalid("Can't call PATCH in restore mode.")
-    await call.node.operations.run_synchronous(lambda: _update(call, container.id, lambda old: _merged(old, body)))
+    await request.node.operations.run_synchronous(
+        lambda: _update(request, container.id, lambda old: _merged(old, body))
+    )
     return empty()
 
 
@@ -215,46 +229,56 @@ def _kept_architecture(old: Expanded, body: ContainerPut) -> dict[str, str]:
         return {"architecture": old.container.architecture}
 
 
-async def _update(call: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
-    await call.parts.containers.update(id, call.caller.author, lambda old: call.check_etag(_etag(old)), change)
-
-
-@route("POST", "/1.0/containers/<name>", target=True, body=ContainerPost)
-async def rename_or_move_container(call: ApiRequest) -> Response:
-    """Rename a container, move it to the member `target` or to another pool, or migrate it to another server."""
-    body = await call.json(ContainerPost)
-    if body.migration and call.query.get("target") and (taken := await _move_from_offline_member(call, body.name)):
-        return taken
-    container = await find_local_container(call)
-    if body.migration and body.pool:
-        return _change_pool(call, container, body)
-    if body.migration and call.query.get("target"):
-        return _move(
-            call,
-            container,
-            body.name or container.name,
-            body.live and call.parts.containers.runner.checkpoints.is_available(),
-        )
-    if body.migration:
-        live = call.parts.containers.migrations.is_live(container.id, body.live)
-        container_only = body.container_only or body.instance_only
-        return await send_container(call, container, body.target, container_only=container_only, live=live)
-    name_reservations.check_free(call.node.store.view(), body.name, container.id)
-    return start_operation(
-        call,
-        "Renaming container",
-        container.name,
-        lambda _op: call.parts.containers.rename(container.id, body.name, call.caller.author),
+async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+    await request.services.containers.update(
+        id, request.caller.author, lambda old: request.check_etag(_etag(old)), change
     )
 
 
-def _change_pool(call: ApiRequest, container: Expanded, body: ContainerPost) -> Response:
+@blueprint.api_route("POST", "/1.0/instances/<name>", target=True, body=ContainerPost)
+async def rename_or_move_container(request: ApiRequest) -> Response:
+    """Rename a container, move it to the member `target` or to another pool, or migrate it to another server."""
+    body = await request.json(ContainerPost)
+    if (
+        body.migration
+        and request.query.get("target")
+        and (taken := await _move_from_offline_member(request, body.name))
+    ):
+        return taken
+    container = await find_local_container(request)
+    if body.migration and body.pool:
+        return _change_pool(request, container, body)
+    if body.migration and request.query.get("target"):
+        return _move(
+            request,
+            container,
+            body.name or container.name,
+            body.live and request.services.containers.runner.checkpoints.is_available(),
+        )
+    if body.migration:
+        live = request.services.containers.migrations.is_live(container.id, body.live)
+        container_only = body.container_only or body.instance_only
+        return await send_container(request, container, body.target, container_only=container_only, live=live)
+    name_reservations.check_free(request.node.store.view(), body.name, container.id)
+    return start_operation(
+        request,
+        "Renaming container",
+        container.name,
+        lambda _op: request.services.containers.rename(container.id, body.name, request.caller.author),
+    )
+
+
+def _change_pool(request: ApiRequest, container: Expanded, body: ContainerPost) -> Response:
     """Move a stopped container to another storage pool on the same member, optionally renaming it."""
-    if call.query.get("target"):
+    if request.query.get("target"):
         raise Invalid("Cannot move a container to another member and another pool at once: do one after the other")
-    _check_movable(call.node.store.view(), container, name := body.name or container.name)
-    pool = call.node.store.view().get_by_name(POOLS, body.pool)[1].name
-    own, requestor, alone = call.parts.containers, call.caller.author, body.container_only or body.instance_only
+    _check_movable(request.node.store.view(), container, name := body.name or container.name)
+    pool = request.node.store.view().get_by_name(POOLS, body.pool)[1].name
+    own, requestor, alone = (
+        request.services.containers,
+        request.caller.author,
+        body.container_only or body.instance_only,
+    )
 
     async def move(operation: Operation) -> None:
         if pool != container.container.pool:
@@ -263,7 +287,7 @@ def _change_pool(call: ApiRequest, container: Expanded, body: ContainerPost) -> 
         if name != container.name:
             await own.rename(container.id, name, requestor)
 
-    return start_operation(call, "Moving container", container.name, move, deferred_cancel=True)
+    return start_operation(request, "Moving container", container.name, move, deferred_cancel=True)
 
 
 def _check_movable(view: View, container: Expanded, name: str, live: bool = False) -> None:
@@ -274,36 +298,41 @@ def _check_movable(view: View, container: Expanded, name: str, live: bool = Fals
         name_reservations.check_free(view, name, container.id)
 
 
-async def _move_from_offline_member(call: ApiRequest, name: str) -> Response | None:
+async def _move_from_offline_member(request: ApiRequest, name: str) -> Response | None:
     """Move a container on shared storage away from an offline member, which takes no part in the move.
 
     Returns None if the member is reachable or the storage is not shared.
     """
-    view, moves = await call.view(), call.parts.containers.moves
-    found = expand(view, instance_db.find(view, call.arguments["name"]))
-    if found.container.member in {*call.node.members.reachable(), call.node.member} or not moves.is_shared(found.id):
+    view, moves = await request.view(), request.services.containers.moves
+    found = expand(view, instance_db.find(view, request.arguments["name"]))
+    if found.container.member in {*request.node.members.reachable(), request.node.member} or not moves.is_shared(
+        found.id
+    ):
         return None
-    target = creation.choose_member(view, call.node, call.query["target"], forwarded=True)
-    if target != call.node.member:
-        return forward(call, target)
-    new, requestor = name or found.name, call.caller.author
+    target = creation.choose_member(view, request.node, request.query["target"], forwarded=True)
+    if target != request.node.member:
+        return forward(request, target)
+    new, requestor = name or found.name, request.caller.author
     return start_operation(
-        call, "Moving container", found.name, lambda op: moves.take_from_offline_member(found.id, new, op.id, requestor)
+        request,
+        "Moving container",
+        found.name,
+        lambda op: moves.take_from_offline_member(found.id, new, op.id, requestor),
     )
 
 
-def _move(call: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
+def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
     """Move a container and its data to another member. With `live`, it may be running."""
-    view, requestor = call.node.store.view(), call.caller.author
-    target = creation.choose_member(view, call.node, call.query["target"], forwarded=True)
-    if target == call.node.member:
-        raise Invalid(f"Container {container.name} is on member {call.query['target']} already")
-    if target not in call.node.members.reachable():
+    view, requestor = request.node.store.view(), request.caller.author
+    target = creation.choose_member(view, request.node, request.query["target"], forwarded=True)
+    if target == request.node.member:
+        raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
+    if target not in request.node.members.reachable():
         raise Invalid("Target node is offline")
     _check_movable(view, container, name, live)
-    send = call.parts.containers.moves.send
+    send = request.services.containers.moves.send
     return start_operation(
-        call,
+        request,
         "Moving container",
         container.name,
         lambda op: send(container.id, target, name, op.id, requestor, live_migration=live),
@@ -311,24 +340,24 @@ def _move(call: ApiRequest, container: Expanded, name: str, live: bool) -> Respo
     )
 
 
-@route("DELETE", "/1.0/containers/<name>")
-async def delete_container(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/instances/<name>")
+async def delete_container(request: ApiRequest) -> Response:
     """Delete a stopped container."""
-    container = await find_local_container(call)
+    container = await find_local_container(request)
     instance_db.check_stopped(container)
     return start_operation(
-        call,
+        request,
         "Deleting container",
         container.name,
-        lambda _op: call.parts.containers.delete(container.id, call.caller.author),
+        lambda _op: request.services.containers.delete(container.id, request.caller.author),
     )
 
 
-@route("GET", "/1.0/containers/<name>/state", answer=State)
-async def show_state(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/instances/<name>/state", response=State)
+async def show_state(request: ApiRequest) -> Response:
     """Get a container's runtime state and resource usage."""
-    container = await find_local_container(call)
-    return sync(await states.read(call.parts.containers.runner, container))
+    container = await find_local_container(request)
+    return sync(await states.read(request.services.containers.runner, container))
 
 
 @dataclass(frozen=True)
@@ -354,57 +383,60 @@ _ACTIONS = {
 }
 
 
-@route("PUT", "/1.0/containers/<name>/state", body=StatePut)
-async def change_state(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/instances/<name>/state", body=StatePut)
+async def change_state(request: ApiRequest) -> Response:
     """Start, stop, restart, freeze or unfreeze a container."""
-    container = await find_local_container(call)
-    body = await call.json(StatePut)
+    container = await find_local_container(request)
+    body = await request.json(StatePut)
     action = _ACTIONS.get(body.action)
     if action is None:
         raise Invalid(f"unknown action {body.action}")
-    await call.parts.containers.boot.may_start.wait()
+    await request.services.containers.boot.may_start.wait()
     return start_operation(
-        call, action.description, container.name, lambda _op: action.run(call.parts.containers, container.id, body)
+        request,
+        action.description,
+        container.name,
+        lambda _op: action.run(request.services.containers, container.id, body),
     )
 
 
-@route("GET", "/internal/containers/states")
-async def list_states(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/internal/containers/states")
+async def list_states(request: ApiRequest) -> Response:
     """Get the runtime state of this member's containers by ID. For cluster members only."""
-    if call.caller.member is None:
+    if request.caller.member is None:
         raise Forbidden()
-    return sync(await states.local_states(call.node, call.parts.containers.runner, call.node.store.view()))
+    return sync(await states.local_states(request.node, request.services.containers.runner, request.node.store.view()))
 
 
-@route("POST", "/internal/containers/settle", body=ChangedProfile)
-async def apply_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/internal/containers/settle", body=ChangedProfile)
+async def apply_profile(request: ApiRequest) -> Response:
     """Apply a profile changed through another member to this member's containers. For cluster members only."""
-    if call.caller.member is None:
+    if request.caller.member is None:
         raise Forbidden()
-    body = await call.json(ChangedProfile)
-    await call.view()
-    await call.parts.containers.profile_changes.apply(body.profile, check=True)
+    body = await request.json(ChangedProfile)
+    await request.view()
+    await request.services.containers.profile_changes.apply(body.profile, check=True)
     return empty()
 
 
-async def find_local_container(call: ApiRequest) -> Expanded:
+async def find_local_container(request: ApiRequest) -> Expanded:
     """Return the container named in the request's path, which must be on this member.
 
     Raises:
         OnOtherMember: The container is on another member, to which the request is then forwarded.
         Unavailable: This member's database has not caught up with its host's state.
     """
-    view: View = await call.view()
-    found = expand(view, instance_db.find(view, call.arguments["name"]))
-    if found.container.member != call.node.member:
+    view: View = await request.view()
+    found = expand(view, instance_db.find(view, request.arguments["name"]))
+    if found.container.member != request.node.member:
         raise OnOtherMember(found.container.member)
-    call.node.watermark.check()
+    request.node.watermark.check()
     return found
 
 
-def _live_state(call: ApiRequest, members: Iterable[int]) -> LiveState:
-    reports = call.parts.containers.runner.reports
-    return LiveState({call.node.member, *members}, reports.pending_states(), reports.pending_stateful())
+def _live_state(request: ApiRequest, members: Iterable[int]) -> LiveState:
+    reports = request.services.containers.runner.reports
+    return LiveState({request.node.member, *members}, reports.pending_states(), reports.pending_stateful())
 
 
 def container_url(name: str) -> str:
@@ -413,7 +445,7 @@ def container_url(name: str) -> str:
 
 
 def start_operation(
-    call: ApiRequest,
+    request: ApiRequest,
     description: str,
     name: str,
     run: Callable[[Any], Awaitable[None]],
@@ -423,13 +455,13 @@ def start_operation(
     """Start an operation on the container `name` (and any in `more`), and return its 202 response."""
     resources = {"containers": [container_url(name), *(container_url(one) for one in more)]}
     return operation(
-        call.node.operations.create(
+        request.node.operations.create(
             kind="task",
             description=description,
             resources=resources,
             run=run,
             deferred_cancel=deferred_cancel,
-            requestor=call.caller.author,
+            requestor=request.caller.author,
         )
     )
 

@@ -5,7 +5,9 @@ from quart.wrappers import Response
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
+
+blueprint = ApiBlueprint("internal_orphans", __name__)
 
 
 class OrphanSelection(msgspec.Struct):
@@ -14,20 +16,22 @@ class OrphanSelection(msgspec.Struct):
     names: list[str] = []
 
 
-@route("GET", "/internal/unknown")
-async def list_unknown(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/internal/unknown")
+async def list_unknown(request: ApiRequest) -> Response:
     """List this member's orphaned volumes and how each would be recovered."""
-    await call.view()
-    return sync(await call.parts.unknown.scan())
+    await request.view()
+    return sync(await request.services.unknown.scan())
 
 
-@route("POST", "/internal/unknown/adopt", body=OrphanSelection)
-async def adopt(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/internal/unknown/adopt", body=OrphanSelection)
+async def adopt(request: ApiRequest) -> Response:
     """Recover orphaned volumes as containers, snapshots and custom volumes, reporting any error per volume."""
-    return sync(await call.parts.unknown.adopt((await call.json(OrphanSelection)).names, call.caller.author))
+    return sync(
+        await request.services.unknown.adopt((await request.json(OrphanSelection)).names, request.caller.author)
+    )
 
 
-@route("POST", "/internal/unknown/forget", body=OrphanSelection)
-async def forget(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/internal/unknown/forget", body=OrphanSelection)
+async def forget(request: ApiRequest) -> Response:
     """Delete the selected orphaned volumes."""
-    return sync(await call.parts.unknown.forget((await call.json(OrphanSelection)).names))
+    return sync(await request.services.unknown.forget((await request.json(OrphanSelection)).names))

@@ -8,42 +8,44 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.operations import RUNNING, SUCCESS, lost_operation, parse_id
+
+blueprint = ApiBlueprint("operations", __name__)
 
 _NUMBER = re.compile(r"-?[0-9]{1,9}")
 _ROLLBACK_WAIT = 10.0
 """Seconds that a cancellation request waits for the rollback, which then continues in the background."""
 
 
-@route("GET", "/1.0/operations")
-async def list_operations(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/operations")
+async def list_operations(request: ApiRequest) -> Response:
     """List the operations of all reachable members, grouped by status, as URLs or, with `recursion`, as objects."""
-    found = [one.render() for one in call.node.operations.all()]
-    if call.caller.member is None:
-        found += await call.parts.feeds.operations()
+    found = [one.render() for one in request.node.operations.all()]
+    if request.caller.member is None:
+        found += await request.services.feeds.operations()
     by_status: dict[str, list[Any]] = {}
     for one in found:
-        item = one if call.recursion else f"/1.0/operations/{one['id']}"
+        item = one if request.recursion else f"/1.0/operations/{one['id']}"
         by_status.setdefault(one["status"].lower(), []).append(item)
     return sync(by_status)
 
 
-@route("GET", "/1.0/operations/<id>")
-async def show_operation(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/operations/<id>")
+async def show_operation(request: ApiRequest) -> Response:
     """Get an operation. A finished operation remains available until its result is evicted."""
-    return _foreign_operation_response(call) or sync(call.node.operations.get(call.arguments["id"]).render())
+    return _foreign_operation_response(request) or sync(request.node.operations.get(request.arguments["id"]).render())
 
 
-@route("DELETE", "/1.0/operations/<id>", long=True)
-async def cancel_operation(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/operations/<id>", long_running=True)
+async def cancel_operation(request: ApiRequest) -> Response:
     """Cancel a running operation, or revoke a token."""
-    if elsewhere := _foreign_operation_response(call):
+    if elsewhere := _foreign_operation_response(request):
         return elsewhere
-    operation = call.node.operations.get(call.arguments["id"])
+    operation = request.node.operations.get(request.arguments["id"])
     operation.cancel()
     # `lxc` exits on this response, and its user may repeat the command at once.
     await operation.wait(_ROLLBACK_WAIT)
@@ -52,28 +54,28 @@ async def cancel_operation(call: ApiRequest) -> Response:
     return empty()
 
 
-def _has_secret(call: ApiRequest) -> bool:
+def _has_secret(request: ApiRequest) -> bool:
     """Return whether a request has a local operation's secret, as a server that waits for its image push does."""
-    found = [one for one in call.node.operations.all() if one.id == call.arguments["id"]]
-    return any(one.has_secret(call.query.get("secret", "")) for one in found)
+    found = [one for one in request.node.operations.all() if one.id == request.arguments["id"]]
+    return any(one.has_secret(request.query.get("secret", "")) for one in found)
 
 
-@route("GET", "/1.0/operations/<id>/wait", long=True, invited=_has_secret)
-async def wait_for_operation(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret)
+async def wait_for_operation(request: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
-    if elsewhere := _foreign_operation_response(call):
+    if elsewhere := _foreign_operation_response(request):
         return elsewhere
-    operation = call.node.operations.get(call.arguments["id"])
-    await operation.wait(_timeout(call.query.get("timeout", "")))
+    operation = request.node.operations.get(request.arguments["id"])
+    await operation.wait(_timeout(request.query.get("timeout", "")))
     return sync(operation.render())
 
 
-@route("GET", "/1.0/operations/<id>/websocket", websocket=True, guest=True)
-async def connect_operation(call: ApiRequest) -> None:
+@blueprint.api_route("GET", "/1.0/operations/<id>/websocket", websocket=True, allow_untrusted=True)
+async def connect_operation(request: ApiRequest) -> None:
     """Connect to one of an operation's websockets. The `secret` parameter authorizes the client."""
-    secret = call.query.get("secret", "")
+    secret = request.query.get("secret", "")
     try:
-        operation = call.node.operations.get(call.arguments["id"])
+        operation = request.node.operations.get(request.arguments["id"])
     except NotFound:
         raise NotFound if secret else Invalid(NO_SECRET) from None
     if operation.kind != "websocket":
@@ -83,36 +85,36 @@ async def connect_operation(call: ApiRequest) -> None:
     name = operation.sockets.check(secret)
     operation.sockets.count_use(name)
     if operation.caller:  # The secret is valid only while the operation's creator is trusted.
-        if not call.node.trust.is_still_trusted(operation.caller):
+        if not request.node.trust.is_still_trusted(operation.caller):
             raise Forbidden
-        call.socket.require_trust(operation.caller)
-    await call.socket.accept(whole=name == CONTROL)
-    await operation.sockets.attach(secret, call.socket)
+        request.socket.require_trust(operation.caller)
+    await request.socket.accept(whole=name == CONTROL)
+    await operation.sockets.attach(secret, request.socket)
 
 
-def _foreign_operation_response(call: ApiRequest) -> Response | None:
+def _foreign_operation_response(request: ApiRequest) -> Response | None:
     """Return the response for an operation that this daemon process does not own, or None if it does.
 
     The request is forwarded, unless the owner has restarted or been removed; the operation is then reported as failed.
     """
-    id = call.arguments["id"]
-    if call.node.operations.is_from_previous_run(id):
-        return _lost(call, "the daemon was restarted")
-    number = call.node.operations.owner(id)
+    id = request.arguments["id"]
+    if request.node.operations.is_from_previous_run(id):
+        return _lost(request, "the daemon was restarted")
+    number = request.node.operations.owner(id)
     if number is None:
         return None
-    owner, parsed = find_member(call.node.store.view(), number), parse_id(id)
+    owner, parsed = find_member(request.node.store.view(), number), parse_id(id)
     if owner is None or parsed is None:
         raise NotFound
     if owner.phase == "removed" or owner.incarnation > parsed[1]:
-        return _lost(call, f"member {owner.name} restarted or went offline")
-    return forward(call, number)
+        return _lost(request, f"member {owner.name} restarted or went offline")
+    return forward(request, number)
 
 
-def _lost(call: ApiRequest, message: str) -> Response:
-    if call.method == "DELETE":
+def _lost(request: ApiRequest, message: str) -> Response:
+    if request.method == "DELETE":
         raise NotFound
-    return sync(lost_operation(call.arguments["id"], message))
+    return sync(lost_operation(request.arguments["id"], message))
 
 
 def _timeout(text: str) -> float | None:

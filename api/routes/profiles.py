@@ -10,7 +10,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
 from lxdnode.node.errors import NotFound
 from lxdnode.node.instances import cloud_init
@@ -19,62 +19,64 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
 from lxdnode.node.store.tables import Tx, View
 
+blueprint = ApiBlueprint("profiles", __name__)
+
 Fields = tuple[str, dict[str, str], dict[str, dict[str, str]]]
 Content = Callable[[Record, ProfilePut], Fields]
 """Function that computes a profile's new (description, config, devices) from its record and a request."""
 
 
-@route("GET", "/1.0/profiles", answer=list[Profile])
-async def list_profiles(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/profiles", response=list[Profile])
+async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
-    view = await call.view()
+    view = await request.view()
     found = sorted(view.all(PROFILES), key=lambda item: item[1].name)
-    if call.recursion:
+    if request.recursion:
         return sync([_render(view, id, record) for id, record in found])
     return sync([_url(record.name) for _id, record in found])
 
 
-@route("POST", "/1.0/profiles", body=ProfilesPost, once=True)
-async def create_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/profiles", body=ProfilesPost, idempotent=True)
+async def create_profile(request: ApiRequest) -> Response:
     """Create a profile."""
-    body = await call.json(ProfilesPost)
+    body = await request.json(ProfilesPost)
     record = Record(name=body.name, description=body.description, config=body.config, devices=body.devices)
-    await call.transact(lambda tx: profile_db.create(tx, record))
+    await request.transact(lambda tx: profile_db.create(tx, record))
     return created(_url(body.name))
 
 
-@route("GET", "/1.0/profiles/<name>", answer=Profile)
-async def show_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/profiles/<name>", response=Profile)
+async def show_profile(request: ApiRequest) -> Response:
     """Get a profile and its ETag."""
-    view = await call.view()
-    id, record = view.get_by_name(PROFILES, call.arguments["name"])
+    view = await request.view()
+    id, record = view.get_by_name(PROFILES, request.arguments["name"])
     return sync(_render(view, id, record), etag=_etag(record))
 
 
-@route("PUT", "/1.0/profiles/<name>", body=ProfilePut, once=True)
-async def replace_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("PUT", "/1.0/profiles/<name>", body=ProfilePut, idempotent=True)
+async def replace_profile(request: ApiRequest) -> Response:
     """Replace a profile's description, config and devices. Omitted fields become empty."""
-    return await _change(call, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
+    return await _change(request, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
 
 
-@route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut, once=True)
-async def patch_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut, idempotent=True)
+async def patch_profile(request: ApiRequest) -> Response:
     """Update a profile, merging config by key and devices by name. Omitted fields are unchanged."""
-    return await _change(call, _merged)
+    return await _change(request, _merged)
 
 
-@route("POST", "/1.0/profiles/<name>", body=ProfilePost, once=True)
-async def rename_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/profiles/<name>", body=ProfilePost, idempotent=True)
+async def rename_profile(request: ApiRequest) -> Response:
     """Rename a profile."""
-    body = await call.json(ProfilePost)
-    await call.transact(lambda tx: profile_db.rename(tx, call.arguments["name"], body.name))
+    body = await request.json(ProfilePost)
+    await request.transact(lambda tx: profile_db.rename(tx, request.arguments["name"], body.name))
     return created(_url(body.name))
 
 
-@route("DELETE", "/1.0/profiles/<name>", once=True)
-async def delete_profile(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/profiles/<name>", idempotent=True)
+async def delete_profile(request: ApiRequest) -> Response:
     """Delete a profile that no container uses."""
-    await call.transact(lambda tx: profile_db.remove(tx, call.arguments["name"]))
+    await request.transact(lambda tx: profile_db.remove(tx, request.arguments["name"]))
     return empty()
 
 
@@ -83,27 +85,27 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
     return description, record.config | (body.config or {}), record.devices | (body.devices or {})
 
 
-async def _change(call: ApiRequest, content: Content) -> Response:
+async def _change(request: ApiRequest, content: Content) -> Response:
     """Update a profile with the fields computed by `content`, and apply it to the containers that use it."""
-    name = call.arguments["name"]
-    call.check_etag_early(_etag(_find(await call.view(), name)))
-    body = await call.json(ProfilePut)
+    name = request.arguments["name"]
+    request.check_etag_early(_etag(_find(await request.view(), name)))
+    body = await request.json(ProfilePut)
 
     def change(tx: Tx) -> tuple[str, list[str]]:
         record = _find(tx, name)
-        call.check_etag(_etag(record))
+        request.check_etag(_etag(record))
         id = profile_db.replace(tx, name, *content(record, body))
         affected = cloud_init.affected_by_profile(tx, id, record)
         cloud_init.renew(tx, affected[: cloud_init.BATCH])
         return id, affected
 
-    id, affected = await call.transact(change)
+    id, affected = await request.transact(change)
     # The profile is saved, so the remaining batches must follow even if the client disconnects.
     with trio.CancelScope(shield=True):
         for start in range(cloud_init.BATCH, len(affected), cloud_init.BATCH):
             renew = partial(cloud_init.renew, ids=affected[start : start + cloud_init.BATCH])
-            await call.node.store.transact(renew, requestor=call.caller.author, request=call.request)
-    await call.parts.containers.profile_changes.apply_everywhere(id)
+            await request.node.store.transact(renew, requestor=request.caller.author, request=request.description)
+    await request.services.containers.profile_changes.apply_everywhere(id)
     return empty()
 
 

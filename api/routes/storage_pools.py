@@ -7,7 +7,7 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NodeError, NotFound
@@ -16,140 +16,148 @@ from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.records import Pool as Record
 from lxdnode.node.store.tables import Tx, View
 
+blueprint = ApiBlueprint("storage_pools", __name__)
 
-@route("GET", "/1.0/storage-pools", extension="storage", answer=list[Pool])
-async def list_pools(call: ApiRequest) -> Response:
+
+@blueprint.api_route("GET", "/1.0/storage-pools", extension="storage", response=list[Pool])
+async def list_pools(request: ApiRequest) -> Response:
     """List the storage pools sorted by name, as URLs or, with `recursion`, as objects."""
-    view = await call.view()
+    view = await request.view()
     found = sorted(
         ((id, record) for id, record in view.all(POOLS) if record.phase != "deleting"), key=lambda item: item[1].name
     )
-    if call.recursion:
-        return sync([_render(call, view, id, record, None) for id, record in found])
+    if request.recursion:
+        return sync([_render(request, view, id, record, None) for id, record in found])
     return sync([_url(record.name) for _id, record in found])
 
 
-@route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost, once=True)
-async def create_pool(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost, idempotent=True)
+async def create_pool(request: ApiRequest) -> Response:
     """Create a storage pool on all members, or with `target`, define it as pending on one member."""
-    body = await call.json(PoolsPost)
-    node, view = call.node, call.node.store.view()
+    body = await request.json(PoolsPost)
+    node, view = request.node, request.node.store.view()
     record = pools_db.with_defaults(
         Record(name=body.name, driver=body.driver, description=body.description, config=body.config)
     )
-    if call.query.get("target"):
-        member = _target_member(call, view)
-        await call.transact(lambda tx: pools_db.define(tx, record, member))
+    if request.query.get("target"):
+        member = _target_member(request, view)
+        await request.transact(lambda tx: pools_db.define(tx, record, member))
         return created(_url(body.name))
-    async with call.parts.storage.idempotent(body.name), call.parts.storage.shared.creating(record) as made:
-        id = await call.transact(lambda tx: pools_db.begin(tx, made, node.member))
-        await call.parts.storage.await_created(id)
+    async with request.services.storage.idempotent(body.name), request.services.storage.shared.creating(record) as made:
+        id = await request.transact(lambda tx: pools_db.begin(tx, made, node.member))
+        await request.services.storage.await_created(id)
     return created(_url(body.name))
 
 
-@route("GET", "/1.0/storage-pools/<name>", extension="storage", target=True, answer=Pool)
-async def show_pool(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/storage-pools/<name>", extension="storage", target=True, response=Pool)
+async def show_pool(request: ApiRequest) -> Response:
     """Get a storage pool and its ETag. Member-specific keys are included only with `target`."""
-    view = await call.view()
-    id, record = view.get_by_name(POOLS, call.arguments["name"])
-    target = call.target(view)
-    return sync(_render(call, view, id, record, target), etag=_etag(call, view, record, target))
+    view = await request.view()
+    id, record = view.get_by_name(POOLS, request.arguments["name"])
+    target = request.target(view)
+    return sync(_render(request, view, id, record, target), etag=_etag(request, view, record, target))
 
 
-@route("PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, once=True)
-async def replace_pool(call: ApiRequest) -> Response:
+@blueprint.api_route(
+    "PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, idempotent=True
+)
+async def replace_pool(request: ApiRequest) -> Response:
     """Replace a storage pool's description and config, or with `target`, that member's keys.
 
     Omitted fields become empty.
     """
-    return await _change(call, merges=False)
+    return await _change(request, merges=False)
 
 
-@route("PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, once=True)
-async def patch_pool(call: ApiRequest) -> Response:
+@blueprint.api_route(
+    "PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, idempotent=True
+)
+async def patch_pool(request: ApiRequest) -> Response:
     """Update a storage pool, merging config by key. Omitted fields are unchanged."""
-    return await _change(call, merges=True)
+    return await _change(request, merges=True)
 
 
-@route("DELETE", "/1.0/storage-pools/<name>", extension="storage", once=True)
-async def delete_pool(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/storage-pools/<name>", extension="storage", idempotent=True)
+async def delete_pool(request: ApiRequest) -> Response:
     """Delete an unused storage pool from all members."""
-    name = call.arguments["name"]
+    name = request.arguments["name"]
 
     def remove(tx: Tx) -> tuple[Record, str]:
         return tx.get_by_name(POOLS, name)[1], pools_db.remove(tx, name)
 
     async def delete() -> None:
         # Wait for the outcome: a retry would no longer find the record of a shared pool's backing storage.
-        record, id = await call.transact(remove, waits=True)
-        await call.parts.storage.await_removed(id)
-        await call.parts.storage.shared.remove(record)
+        record, id = await request.transact(remove, waits=True)
+        await request.services.storage.await_removed(id)
+        await request.services.storage.shared.remove(record)
 
-    await call.view()
-    await call.parts.storage.check_no_orphans(name)
-    await call.node.operations.run_synchronous(delete)
+    await request.view()
+    await request.services.storage.check_no_orphans(name)
+    await request.node.operations.run_synchronous(delete)
     return empty()
 
 
-@route("GET", "/1.0/storage-pools/<name>/resources", extension="resources", target=True, answer=Resources)
-async def show_resources(call: ApiRequest) -> Response:
+@blueprint.api_route(
+    "GET", "/1.0/storage-pools/<name>/resources", extension="resources", target=True, response=Resources
+)
+async def show_resources(request: ApiRequest) -> Response:
     """Get a storage pool's space and inode usage on one member."""
-    if (target := call.other_target(await call.view())) is not None:
-        return forward(call, target)
+    if (target := request.other_target(await request.view())) is not None:
+        return forward(request, target)
     try:
-        found = await call.parts.storage.driver(call.arguments["name"]).resources()
+        found = await request.services.storage.driver(request.arguments["name"]).resources()
     except NotFound as error:
         # LXD returns 500 rather than 404 for a missing pool here.
         raise NodeError(str(error)) from None
     return sync(Resources(Space(found.total, found.used), Inodes(found.inodes_used, found.inodes_total)))
 
 
-def _target_member(call: ApiRequest, view: View) -> int:
+def _target_member(request: ApiRequest, view: View) -> int:
     """Return the member ID given by `?target`. As in LXD, an unknown member is a 404 here, not a 500."""
     try:
-        member = call.target(view)
+        member = request.target(view)
     except NodeError:
         raise NotFound from None
     assert member is not None
     return member
 
 
-async def _change(call: ApiRequest, *, merges: bool) -> Response:
-    body = await call.json(PoolPut)
-    view = await call.view()
-    id, record = view.get_by_name(POOLS, call.arguments["name"])
-    if (other := call.other_target(view)) is not None:
-        return forward(call, other)  # Only the handling member is awaited without a timeout.
-    target = call.target(view)
+async def _change(request: ApiRequest, *, merges: bool) -> Response:
+    body = await request.json(PoolPut)
+    view = await request.view()
+    id, record = view.get_by_name(POOLS, request.arguments["name"])
+    if (other := request.other_target(view)) is not None:
+        return forward(request, other)  # Only the handling member is awaited without a timeout.
+    target = request.target(view)
 
     def change(tx: Tx) -> bool:
         old, description, config = tx.get(POOLS, id) or record, body.description, body.config or {}
         if merges:
             description = old.description if description is None else description
-            config = pools_db.visible_config(tx, old, call.node.member, target) | config
-        return pools_db.replace(tx, id, description or "", config, call.node.member, target)
+            config = pools_db.visible_config(tx, old, request.node.member, target) | config
+        return pools_db.replace(tx, id, description or "", config, request.node.member, target)
 
     def rule(tx: Tx) -> bool:
-        call.check_etag(_etag(call, tx, tx.get(POOLS, id) or record, target))
+        request.check_etag(_etag(request, tx, tx.get(POOLS, id) or record, target))
         return change(tx)
 
-    async with call.parts.storage.idempotent(record.name, change):
-        if await call.transact(rule):
-            await call.parts.storage.await_applied(id)
+    async with request.services.storage.idempotent(record.name, change):
+        if await request.transact(rule):
+            await request.services.storage.await_applied(id)
     return empty()
 
 
-def _etag(call: ApiRequest, view: View, record: Record, target: int | None) -> str:
-    return etag_of([record.name, record.driver, pools_db.visible_config(view, record, call.node.member, target)])
+def _etag(request: ApiRequest, view: View, record: Record, target: int | None) -> str:
+    return etag_of([record.name, record.driver, pools_db.visible_config(view, record, request.node.member, target)])
 
 
 def _url(name: str) -> str:
     return f"/1.0/storage-pools/{quote(name, safe='')}"
 
 
-def _render(call: ApiRequest, view: View, id: str, record: Record, target: int | None) -> Pool:
+def _render(request: ApiRequest, view: View, id: str, record: Record, target: int | None) -> Pool:
     return Pool(
-        config=pools_db.visible_config(view, record, call.node.member, target),
+        config=pools_db.visible_config(view, record, request.node.member, target),
         description=record.description,
         name=record.name,
         driver=record.driver,

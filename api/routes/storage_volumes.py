@@ -8,7 +8,7 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync
-from lxdnode.api.route import route
+from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_volume, send_volume
 from lxdnode.api.types.storage import Volume, VolumePost, VolumePut, VolumeSource, VolumesPost, VolumeState, VolumeUsage
 from lxdnode.node.errors import Invalid, NodeError, NotFound, NotImplementedHere
@@ -20,54 +20,58 @@ from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import CopyTarget
 from lxdnode.node.store.tables import Tx, View
 
+blueprint = ApiBlueprint("storage_volumes", __name__)
 
-@route("GET", "/1.0/storage-pools/<pool>/volumes", extension="storage", answer=list[Volume])
-async def list_volumes(call: ApiRequest) -> Response:
+
+@blueprint.api_route("GET", "/1.0/storage-pools/<pool>/volumes", extension="storage", response=list[Volume])
+async def list_volumes(request: ApiRequest) -> Response:
     """List a pool's volumes on all members, as URLs or, with `recursion`, as objects."""
-    view = await call.view()
-    return _list(call, _all(view, *view.get_by_name(POOLS, call.arguments["pool"])))
+    view = await request.view()
+    return _list(request, _all(view, *view.get_by_name(POOLS, request.arguments["pool"])))
 
 
-@route("GET", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", answer=list[Volume])
-async def list_volumes_of_type(call: ApiRequest) -> Response:
+@blueprint.api_route("GET", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", response=list[Volume])
+async def list_volumes_of_type(request: ApiRequest) -> Response:
     """List a pool's volumes of one type on this member."""
-    kind = volumes_db.check_type(call.arguments["type"])
-    view = await call.view()
-    own = name_of(view, call.node.member)
-    found = _all(view, *view.get_by_name(POOLS, call.arguments["pool"]))
-    return _list(call, [volume for volume in found if volume.type == kind and volume.location == own])
+    kind = volumes_db.check_type(request.arguments["type"])
+    view = await request.view()
+    own = name_of(view, request.node.member)
+    found = _all(view, *view.get_by_name(POOLS, request.arguments["pool"]))
+    return _list(request, [volume for volume in found if volume.type == kind and volume.location == own])
 
 
-@route("POST", "/1.0/storage-pools/<pool>/volumes", extension="storage", target=True, body=VolumesPost)
-@route("POST", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", target=True, body=VolumesPost)
-async def create_volume(call: ApiRequest) -> Response:
+@blueprint.api_route("POST", "/1.0/storage-pools/<pool>/volumes", extension="storage", target=True, body=VolumesPost)
+@blueprint.api_route(
+    "POST", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", target=True, body=VolumesPost
+)
+async def create_volume(request: ApiRequest) -> Response:
     """Create a custom volume on the member `target`, or on this member.
 
     An empty volume is created synchronously. A copy or migration runs as an operation.
     """
-    body = await call.json(VolumesPost)
-    view = await call.view()
-    pool = call.arguments["pool"]
+    body = await request.json(VolumesPost)
+    view = await request.view()
+    pool = request.arguments["pool"]
     view.get_by_name(POOLS, pool)
-    member = call.target(view)
-    if member not in (None, call.node.member):
-        return forward(call, member)
-    volumes_db.check_new(call.arguments.get("type", body.type), body.name)
-    fresh = _new_record(body, call.node.member)
+    member = request.target(view)
+    if member not in (None, request.node.member):
+        return forward(request, member)
+    volumes_db.check_new(request.arguments.get("type", body.type), body.name)
+    fresh = _new_record(body, request.node.member)
     if body.source.type not in ("", "copy", "migration"):
         raise Invalid(f"unknown source type {body.source.type}")
     if body.source.type != "migration" and not body.source.name:
-        await call.node.operations.run_synchronous(
-            partial(call.parts.storage.volumes.create, pool, fresh, call.caller.author)
+        await request.node.operations.run_synchronous(
+            partial(request.services.storage.volumes.create, pool, fresh, request.caller.author)
         )
         return empty()
-    refresh = call.parts.containers.runner.volume_shifter.check_not_in_use if body.source.refresh else None
-    target = CopyTarget(pool, fresh, call.caller.author, refresh, body.source.volume_only or "/" in body.source.name)
+    refresh = request.services.containers.runner.volume_shifter.check_not_in_use if body.source.refresh else None
+    target = CopyTarget(pool, fresh, request.caller.author, refresh, body.source.volume_only or "/" in body.source.name)
     if body.source.type != "migration":
-        return operation(_copy(call, body.source, target))
+        return operation(_copy(request, body.source, target))
     if body.source.mode not in ("pull", "push"):
         raise NotImplementedHere(f"Mode '{body.source.mode}' not implemented")
-    return receive_volume(call, body.source, target)
+    return receive_volume(request, body.source, target)
 
 
 def _new_record(body: VolumesPost, member: int) -> Record:
@@ -81,161 +85,165 @@ def _new_record(body: VolumesPost, member: int) -> Record:
     )
 
 
-def _copy(call: ApiRequest, asked: VolumeSource, target: CopyTarget) -> Operation:
-    copies, requestor = call.parts.storage.copies, call.caller.author
+def _copy(request: ApiRequest, asked: VolumeSource, target: CopyTarget) -> Operation:
+    copies, requestor = request.services.storage.copies, request.caller.author
     source = copies.source(asked.pool or target.pool, asked.name, asked.volume_only)
 
     async def run(_operation: Operation) -> None:
         await copies.copy(source, target)
 
-    return call.node.operations.create(
+    return request.node.operations.create(
         kind="task", description="Copying storage volume", run=run, deferred_cancel=True, requestor=requestor
     )
 
 
-@route("GET", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, answer=Volume)
-async def show_volume(call: ApiRequest) -> Response:
+@blueprint.api_route(
+    "GET", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, response=Volume
+)
+async def show_volume(request: ApiRequest) -> Response:
     """Get a volume and its ETag. `target` is required if several members have a volume with that name."""
-    view = await call.view()
-    found = find(call, view)
-    return sync(_render(view, call.arguments["pool"], found), etag=_etag(found))
+    view = await request.view()
+    found = find(request, view)
+    return sync(_render(view, request.arguments["pool"], found), etag=_etag(found))
 
 
-@route(
+@blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<pool>/volumes/<type>/<name>/state",
     extension="storage_volume_state",
     target=True,
-    answer=VolumeState,
+    response=VolumeState,
 )
-async def show_volume_state(call: ApiRequest) -> Response:
+async def show_volume_state(request: ApiRequest) -> Response:
     """Get a volume's disk usage."""
-    found = find(call, await call.view())
-    if found.member != call.node.member:
-        return forward(call, found.member)
-    used = await call.parts.storage.driver(call.arguments["pool"]).usage(to_driver_volume(found))
+    found = find(request, await request.view())
+    if found.member != request.node.member:
+        return forward(request, found.member)
+    used = await request.services.storage.driver(request.arguments["pool"]).usage(to_driver_volume(found))
     return sync(VolumeState(None if used is None else VolumeUsage(used)))
 
 
-@route("PUT", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut)
-async def replace_volume(call: ApiRequest) -> Response:
+@blueprint.api_route(
+    "PUT", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut
+)
+async def replace_volume(request: ApiRequest) -> Response:
     """Replace a volume's description and config. Omitted fields become empty.
 
     With `restore`, the volume is first restored from that snapshot, and keeps both fields if no config is given.
     """
-    return await _change(call, merges=False)
+    return await _change(request, merges=False)
 
 
-@route(
+@blueprint.api_route(
     "PATCH", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut
 )
-async def patch_volume(call: ApiRequest) -> Response:
+async def patch_volume(request: ApiRequest) -> Response:
     """Update a volume, merging config by key. Omitted fields are unchanged."""
-    return await _change(call, merges=True)
+    return await _change(request, merges=True)
 
 
-@route(
+@blueprint.api_route(
     "POST",
     "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
     extension="storage_api_volume_rename",
     target=True,
     body=VolumePost,
 )
-async def rename_volume(call: ApiRequest) -> Response:
+async def rename_volume(request: ApiRequest) -> Response:
     """Rename a custom volume, or start an operation that moves it to another pool or server."""
-    body = await call.json(VolumePost)
-    if call.arguments["type"] != "custom":
-        raise Invalid(f"Renaming storage volumes of type {call.arguments['type']} is not allowed")
-    pool = call.arguments["pool"]
-    view = await call.view()
-    member, id = locate(call, view, or_snapshot=body.migration)
-    if member != call.node.member:
-        return forward(call, member)
+    body = await request.json(VolumePost)
+    if request.arguments["type"] != "custom":
+        raise Invalid(f"Renaming storage volumes of type {request.arguments['type']} is not allowed")
+    pool = request.arguments["pool"]
+    view = await request.view()
+    member, id = locate(request, view, or_snapshot=body.migration)
+    if member != request.node.member:
+        return forward(request, member)
     if body.migration:
         if not body.name:
             raise Invalid("No name provided")
-        name = find(call, view).name
-        source = call.parts.storage.copies.source(pool, name, body.volume_only)
-        return await send_volume(call, pool, name, source, body.target)
+        name = find(request, view).name
+        source = request.services.storage.copies.source(pool, name, body.volume_only)
+        return await send_volume(request, pool, name, source, body.target)
     if body.pool and body.pool != pool:
         view.get_by_name(POOLS, body.pool)
         volumes_db.check_new("custom", body.name)
-        return operation(_move(call, id, body))
-    await call.parts.storage.volumes.rename(pool, id, body.name, call.caller.author)
+        return operation(_move(request, id, body))
+    await request.services.storage.volumes.rename(pool, id, body.name, request.caller.author)
     return created(url(pool, "custom", body.name))
 
 
-def _move(call: ApiRequest, id: str, body: VolumePost) -> Operation:
-    copies, requestor = call.parts.storage.copies, call.caller.author
+def _move(request: ApiRequest, id: str, body: VolumePost) -> Operation:
+    copies, requestor = request.services.storage.copies, request.caller.author
 
     async def run(_operation: Operation) -> None:
         await copies.move(id, body.pool, body.name, requestor)
 
-    return call.node.operations.create(
+    return request.node.operations.create(
         kind="task", description="Moving storage volume", run=run, deferred_cancel=True, requestor=requestor
     )
 
 
-@route("DELETE", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True)
-async def delete_volume(call: ApiRequest) -> Response:
+@blueprint.api_route("DELETE", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True)
+async def delete_volume(request: ApiRequest) -> Response:
     """Delete an unused custom volume, or an image volume, which is recreated on demand."""
-    kind = volumes_db.check_type(call.arguments["type"])
+    kind = volumes_db.check_type(request.arguments["type"])
     if kind == "container":
         raise Invalid(f'storage volumes of type "{kind}" cannot be deleted with the storage api')
-    view = await call.view()
-    member, id = locate(call, view)
-    if member != call.node.member:
-        return forward(call, member)
-    await call.parts.storage.volumes.delete(call.arguments["pool"], id, call.caller.author)
+    view = await request.view()
+    member, id = locate(request, view)
+    if member != request.node.member:
+        return forward(request, member)
+    await request.services.storage.volumes.delete(request.arguments["pool"], id, request.caller.author)
     return empty()
 
 
-async def _change(call: ApiRequest, *, merges: bool) -> Response:
-    view = await call.view()
-    found, body = find(call, view), await call.json(VolumePut)
+async def _change(request: ApiRequest, *, merges: bool) -> Response:
+    view = await request.view()
+    found, body = find(request, view), await request.json(VolumePut)
     if found.kind != "container":
-        member, id = locate(call, view)
+        member, id = locate(request, view)
         if body.restore:  # Check before forwarding: an older member ignores `restore` and would clear the config.
             snapshots_db.find(view, id, body.restore)
-        if member != call.node.member:
-            return forward(call, member)
-    call.check_etag(_etag(found))
+        if member != request.node.member:
+            return forward(request, member)
+    request.check_etag(_etag(found))
     if body.restore:
-        found = await _restore(call, view, body.restore)
+        found = await _restore(request, view, body.restore)
         if not body.config:
             return empty()
         body.config = snapshots_db.with_idmap_keys(body.config, found.config)
-    pool, content = call.arguments["pool"], partial(_content, call, body, merges)
+    pool, content = request.arguments["pool"], partial(_content, request, body, merges)
 
     def change_root(tx: Tx) -> None:
-        old = find(call, tx.peek)  # Use peek, because this scans all containers and only one should cause conflicts.
+        old = find(request, tx.peek)  # Use peek, because this scans all containers and only one should cause conflicts.
         volumes_db.replace_root(tx, tx.get_by_name(POOLS, pool)[1], old.name, *content(old))
 
     if found.kind == "container":
-        await call.transact(change_root)
+        await request.transact(change_root)
     else:
-        await call.parts.storage.volumes.update(pool, id, content, call.caller.author)
+        await request.services.storage.volumes.update(pool, id, content, request.caller.author)
     return empty()
 
 
-def _content(call: ApiRequest, body: VolumePut, merges: bool, old: Record) -> tuple[str, dict[str, str]]:
+def _content(request: ApiRequest, body: VolumePut, merges: bool, old: Record) -> tuple[str, dict[str, str]]:
     """Return a volume's new (description, config) for a PUT or PATCH request, after checking the ETag."""
     if not body.restore:  # A restore has already changed the ETag.
-        call.check_etag(_etag(old))
+        request.check_etag(_etag(old))
     description = old.description if merges and body.description is None else body.description or ""
     return description, (old.config if merges else {}) | (body.config or {})
 
 
-async def _restore(call: ApiRequest, view: View, snapshot: str) -> Record:
+async def _restore(request: ApiRequest, view: View, snapshot: str) -> Record:
     """Restore a custom volume from a snapshot, and return its updated record."""
-    if call.arguments["type"] != "custom":
+    if request.arguments["type"] != "custom":
         raise Invalid('Only custom volumes can be restored through the storage API: use "lxc restore" for a container')
-    id, check_idle = locate(call, view)[1], call.parts.containers.runner.volume_shifter.check_not_in_use
-    await call.parts.storage.volumes.snapshots.restore(id, snapshot, check_idle, call.caller.author)
-    return volumes_db.locate(call.node.store.view(), id)[1]
+    id, check_idle = locate(request, view)[1], request.services.containers.runner.volume_shifter.check_not_in_use
+    await request.services.storage.volumes.snapshots.restore(id, snapshot, check_idle, request.caller.author)
+    return volumes_db.locate(request.node.store.view(), id)[1]
 
 
-def locate(call: ApiRequest, view: View, *, or_snapshot: bool = False) -> tuple[int, str]:
+def locate(request: ApiRequest, view: View, *, or_snapshot: bool = False) -> tuple[int, str]:
     """Return the (member ID, volume ID) of the custom or image volume in the request's path.
 
     Args:
@@ -245,13 +253,13 @@ def locate(call: ApiRequest, view: View, *, or_snapshot: bool = False) -> tuple[
         NotFound: There is no such volume.
         NodeError: Several members have a volume with that name, and no target was given.
     """
-    pool_id, _pool = view.get_by_name(POOLS, call.arguments["pool"])
-    kind, name = volumes_db.check_type(call.arguments["type"]), call.arguments["name"]
+    pool_id, _pool = view.get_by_name(POOLS, request.arguments["pool"])
+    kind, name = volumes_db.check_type(request.arguments["type"]), request.arguments["name"]
     name = name.partition("/")[0] if or_snapshot else name
     if kind == "container":
         raise NotFound
     holders = volumes_db.ids_by_member(view, pool_id, name, kind)
-    if (target := call.target(view)) is not None:
+    if (target := request.target(view)) is not None:
         holders = {member: id for member, id in holders.items() if member == target}
     if not holders:
         raise NotFound(f"Volume '{name}' not found")
@@ -260,16 +268,16 @@ def locate(call: ApiRequest, view: View, *, or_snapshot: bool = False) -> tuple[
     return next(iter(holders.items()))
 
 
-def find(call: ApiRequest, view: View) -> Record:
+def find(request: ApiRequest, view: View) -> Record:
     """Return the record of the volume or volume snapshot in the request's path.
 
     Raises:
         NotFound: There is no such volume.
     """
-    kind, name = volumes_db.check_type(call.arguments["type"]), call.arguments["name"]
-    pool_id, pool = view.get_by_name(POOLS, call.arguments["pool"])
+    kind, name = volumes_db.check_type(request.arguments["type"]), request.arguments["name"]
+    pool_id, pool = view.get_by_name(POOLS, request.arguments["pool"])
     if kind != "container":
-        found = snapshots_db.volume_with_snapshots(view, pool_id, locate(call, view, or_snapshot=True)[1])
+        found = snapshots_db.volume_with_snapshots(view, pool_id, locate(request, view, or_snapshot=True)[1])
     else:
         found = volumes_db.root_volumes(view, pool.name)
     for volume in found:
@@ -292,10 +300,10 @@ def _render(view: View, pool: str, volume: Record) -> Volume:
     return Volume(volume.config, volume.description, volume.name, volume.kind, used_by, location, volume.content_type)
 
 
-def _list(call: ApiRequest, found: list[Volume]) -> Response:
-    if call.recursion:
+def _list(request: ApiRequest, found: list[Volume]) -> Response:
+    if request.recursion:
         return sync(found)
-    return sync([url(call.arguments["pool"], volume.type, volume.name) for volume in found])
+    return sync([url(request.arguments["pool"], volume.type, volume.name) for volume in found])
 
 
 def _etag(volume: Record) -> str:

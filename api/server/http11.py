@@ -1,12 +1,10 @@
-"""HTTP/1.1 server loop that handles requests in the connection's own task, with a fast path for simple GETs.
+"""HTTP/1.1 server loop that runs the ASGI application in the connection's own task.
 
-It uses hypercorn's H11Protocol and websockets, but not its TCPServer and HTTPStream, whose extra tasks and sends
-accounted for two thirds of the cost of a GET.
+Unlike hypercorn's TCPServer and HTTPStream, it reads a request body only on demand, and needs no task per request.
 """
 
 import http.client
 from collections.abc import Mapping
-from functools import partial
 from time import time
 from typing import Any, cast
 from urllib.parse import unquote
@@ -15,18 +13,6 @@ from wsgiref.handlers import format_date_time
 import h11
 import structlog
 import trio
-import wsproto
-from hypercorn.app_wrappers import ASGIWrapper
-from hypercorn.config import Config
-from hypercorn.events import Closed, RawData
-from hypercorn.protocol.events import Event as StreamEvent
-from hypercorn.protocol.events import Response as StreamResponse
-from hypercorn.protocol.events import StreamClosed
-from hypercorn.protocol.h11 import H11Protocol, H11WSConnection
-from hypercorn.protocol.ws_stream import ASGIWebsocketState, Handshake, WSStream
-from hypercorn.trio.task_group import TaskGroup
-from hypercorn.trio.worker_context import WorkerContext
-from hypercorn.typing import ConnectionState, H11SendableEvent
 from quart.wrappers import Response
 from quart.wrappers.response import DataBody
 
@@ -34,17 +20,15 @@ from lxdnode.api import responses
 from lxdnode.api.app import App
 from lxdnode.api.auth import is_cross_site, is_embedded
 from lxdnode.api.forward import tunnel, websocket_owner
-from lxdnode.api.request import BAD_PERCENT_ESCAPE, Body, headers_of
+from lxdnode.api.request import BAD_PERCENT_ESCAPE, headers_of
+from lxdnode.api.server.adapter import is_handshake, serve_websocket
 from lxdnode.api.server.listener import DRAIN_SECONDS, Connection
-from lxdnode.api.server.websockets import MessageSplitter
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Invalid, first_exception
 from lxdnode.node.http import h11_limits
 
 logger = structlog.get_logger(__name__)
 
-_MESSAGE_LIMIT = 4 * 2**20
-"""Maximum size in bytes of a websocket message. The largest are migration headers that list all snapshots."""
 HEAD_LIMIT = 64 * 2**10
 DRAIN_BYTES = 256 * 2**10
 """Maximum bytes of an unread request body to discard before closing the connection instead."""
@@ -59,32 +43,10 @@ _NO_HANDSHAKE = (
 )
 
 
-def _configure() -> Config:
-    """Return the hypercorn configuration shared by all connections."""
-    config = Config()
-    config.include_server_header = False
-    config.keep_alive_max_requests = 2**62
-    config.max_app_queue_size = 4
-    config.websocket_max_message_size = _MESSAGE_LIMIT
-    config.errorlog = None
-    return config
-
-
-_CONFIG = _configure()
-
-
-async def serve(connection: Connection, app: App, context: WorkerContext) -> None:
+async def serve(connection: Connection, app: App) -> None:
     """Serve HTTP on a connection until it closes. Only trio.Cancelled propagates."""
     try:
-        async with TaskGroup() as group:
-            protocol = Protocol(connection, app, context, group)
-            while not connection.closing:
-                data = await connection.read()
-                await protocol.handle(RawData(data))
-                if not data:
-                    break
-            await protocol.handle(Closed())
-            protocol.discarding.cancel()
+        await Protocol(connection, app).run()
     except Exception as error:
         if not isinstance(first_exception(error), trio.BrokenResourceError | trio.ClosedResourceError):
             logger.exception("connection failed", address=connection.peer.address)
@@ -92,104 +54,61 @@ async def serve(connection: Connection, app: App, context: WorkerContext) -> Non
         await connection.close()
 
 
-class Protocol(H11Protocol):
-    """HTTP/1.1 protocol handler for one connection.
+class Protocol:
+    """HTTP/1.1 protocol handler for one connection."""
 
-    Requests run inline in `_handle_events`, which hypercorn calls for received data. Websockets get their own task.
-    """
-
-    connection: Any  # h11.Connection, or H11WSConnection after a websocket upgrade.
-
-    def __init__(self, connection: Connection, app: App, context: WorkerContext, group: TaskGroup) -> None:
-        self._accepted = connection
+    def __init__(self, connection: Connection, app: App) -> None:
+        self._client = connection
         self._app = app
         self._pending_head = b""
         self._ahead: Any = None  # Look-ahead event after the last body message.
         self._bodiless = False
-        self._answered = trio.Event()  # Set once a websocket is accepted or its rejection is sent.
-        self.discarding = trio.CancelScope()  # Cancelled when reading ends.
-        super().__init__(
-            ASGIWrapper(partial(_run_websocket, app, group, self.discarding)),
-            _CONFIG,
-            context,
-            group,
-            ConnectionState(cast(Any, {"peer": connection.peer, "connection": connection})),
-            connection.peer.kind == "tls",
-            (connection.peer.address, 0),
-            None,
-            connection.send,
-        )
-        self.connection = h11_limits.Connection(h11.SERVER, HEAD_LIMIT)
+        self._h11 = h11_limits.Connection(h11.SERVER, HEAD_LIMIT)
 
-    async def _handle_events(self) -> None:
-        while not isinstance(self.connection, H11WSConnection) and not self._accepted.closing:
+    async def run(self) -> None:
+        """Read and handle requests until the connection is closing."""
+        while not self._client.closing:
+            data = await self._client.read()
+            self._h11.receive_data(data)
+            await self._handle_requests()
+            if not data:
+                break
+
+    async def _handle_requests(self) -> None:
+        while not self._client.closing:
             await self._take_turn()
             try:
-                event = self.connection.next_event()
+                event = self._h11.next_event()
             except h11.RemoteProtocolError as error:
                 await self._send_error_response(error.error_status_hint)
-                self._accepted.end()
+                self._client.end()
                 return
             if not isinstance(event, h11.Request):
                 return
-            self._accepted.begin_request()
+            self._client.begin_request()
             await self._run_request(event)
-        if not self._accepted.closing:
-            await self._handle_messages()
 
     async def _take_turn(self) -> None:
-        if self._accepted.is_untrusted:
+        if self._client.is_untrusted:
             async with self._app.untrusted_turn:
                 pass
-
-    async def _handle_messages(self) -> None:
-        """Process incoming websocket data, after the upgrade has been accepted or rejected.
-
-        Messages sent along with the upgrade request wait until then. Nothing is read while a rejection is being sent.
-        """
-        stream = cast(WSStream, self.stream)
-        if not self._answered.is_set():
-            await self._answered.wait()
-        if stream is None or not stream.handshake.accepted:  # Otherwise all further data would be buffered.
-            self._accepted.end()
-            return
-        if not isinstance(stream.connection, MessageSplitter):
-            stream.connection = cast(Any, MessageSplitter(stream.connection, cast(dict[str, Any], stream.scope)))
-        try:
-            await super()._handle_events()
-        except wsproto.utilities.RemoteProtocolError as error:
-            address = self._accepted.peer.address
-            logger.info("client sent an invalid websocket message", address=address, why=str(error))
-            self._accepted.end()
-        # hypercorn has rejected the message but would buffer all further data.
-        if stream.buffer.length > _MESSAGE_LIMIT:
-            self._accepted.has_unread_request = True
-            self._accepted.end()
 
     async def _run_request(self, request: h11.Request) -> None:
         """Handle one HTTP request completely, then prepare the connection for the next one."""
         if not request.target.startswith((b"/", b"*")) or BAD_PERCENT_ESCAPE.search(request.target):
             await self._send_error_response(400)
-            self._accepted.end()
+            self._client.end()
             return
         scope = self._scope(request)
         headers: Mapping[str, str] = scope["lxdnode.headers"]
-        logs_in = self._app.node.logins.applies_to(headers)
-        if logs_in:
+        if self._app.node.logins.applies_to(headers):
             await self._app.node.logins.prepare()
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
             await self._create_websocket(request, scope)
             return
-        # No fast path with a target (which may be forwarded) or a login (which may contact the identity server).
-        is_local_get = scope["method"] == "GET" and b"target=" not in scope["query_string"] and not logs_in
-        route = self._app.fast_routes.get(scope["raw_path"]) if is_local_get else None
-        if route is not None and "content-length" not in headers and "transfer-encoding" not in headers:
-            await self._send_buffered(self._app.handle_fast(route, scope))
-        else:
-            self._bodiless = scope["method"] == "HEAD"
-            # Quart runs this as an `HTTPRequest`, which calls `App.handle`.
-            await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
-        if self._accepted.is_untrusted and "transfer-encoding" in headers:
+        self._bodiless = scope["method"] == "HEAD"
+        await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
+        if self._client.is_untrusted and "transfer-encoding" in headers:
             await self._recycle(0)  # Do not drain: chunks and trailers are expensive and would bypass the rate limit.
         else:
             await self._recycle(DRAIN_BYTES)
@@ -199,41 +118,29 @@ class Protocol(H11Protocol):
 
         Extension and subprotocol headers are not needed, and are stripped so that hypercorn never parses them.
         """
-        wanted = [(name, value) for name, value in scope["headers"] if name not in _IGNORED]
-        if not _is_handshake(wanted, scope["http_version"]):
+        headers = [(name, value) for name, value in scope["headers"] if name not in _IGNORED]
+        if not is_handshake(headers, scope["http_version"]):
             await self._send_buffered(responses.error(400, _NO_HANDSHAKE))
-            self._accepted.end()
+            self._client.end()
             return
-        if trusted := self._app.node.trust.authenticate(self._accepted.peer, scope["lxdnode.headers"]):
-            self._accepted.require_trust(trusted)
-        if found := websocket_owner(self._app.node, scope):
-            await self._tunnel(*found, scope)
+        if trusted := self._app.node.trust.authenticate(self._client.peer, scope["lxdnode.headers"]):
+            self._client.require_trust(trusted)
+        if owner := websocket_owner(self._app.node, scope):
+            await self._tunnel(*owner, scope)
         else:
-            self._accepted.is_websocket = True
-            await self._create_stream(h11.Request(method=b"GET", headers=wanted, target=request.target))
-
-    async def stream_send(self, event: StreamEvent) -> None:
-        """Send a websocket stream event, working around two hypercorn problems.
-
-        hypercorn reports a clean close by the client as abnormal, and sends a second response after an interrupted
-        rejection.
-        """
-        if isinstance(event, StreamResponse) and self.connection.h11_connection.our_state is not h11.SEND_RESPONSE:
-            raise trio.BrokenResourceError("the client disconnected during the response")
-        if isinstance(event, StreamClosed) or (isinstance(event, StreamResponse) and event.status_code == 101):
-            self._answered.set()
-        if isinstance(event, StreamClosed) and isinstance(self.stream, WSStream):
-            self.stream.state = ASGIWebsocketState.CLOSED
-        await super().stream_send(event)
+            self._client.is_websocket = True
+            upgrade = h11.Request(method=b"GET", headers=headers, target=request.target)
+            await serve_websocket(self._app, self._client, self._h11, upgrade)
+            self._client.end()
 
     async def _tunnel(self, member: int, caller: Caller, scope: dict[str, Any]) -> None:
         try:
-            await tunnel(self._app.links, member, caller, scope, self._accepted, self.connection)
+            await tunnel(self._app.links, member, caller, scope, self._client, self._h11)
         except Exception as error:
             logger.info("websocket to another member ended", member=member, error=str(first_exception(error)))
-            if self.connection.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
                 await self._send_buffered(responses.failure(error, f"GET {scope['path']}"))
-            self._accepted.end()
+            self._client.end()
 
     def _scope(self, request: h11.Request) -> dict[str, Any]:
         path, _, query = bytes(request.target).partition(b"?")
@@ -243,24 +150,23 @@ class Protocol(H11Protocol):
         raw = [_HOST, *(header for header in request.headers if header[0] not in left_out)]
         if is_embedded(sent):
             raw.append((b"origin", b"null"))
-        state = self.connection_state
+        peer = self._client.peer
         return {
             "type": "http",
             "http_version": request.http_version.decode(),
             "asgi": {"spec_version": "2.1", "version": "3.0"},
             "method": request.method.decode("ascii"),
-            "scheme": "https" if self.ssl else "http",
+            "scheme": "https" if peer.kind == "tls" else "http",
             "path": unquote(path.decode("ascii")),
             "raw_path": path,
             "query_string": query,
             "root_path": "",
             "headers": raw,
-            "client": self.client,
+            "client": (peer.address, 0),
             "server": None,
-            "state": state,
+            "state": {"peer": peer},
             "extensions": {},
             "lxdnode.headers": headers_of(raw),
-            "lxdnode.body": NO_BODY,
         }
 
     async def _receive(self) -> dict[str, Any]:
@@ -273,18 +179,18 @@ class Protocol(H11Protocol):
                 await trio.lowlevel.checkpoint()
             event, self._ahead = self._ahead or self._next_event(), None
             if event is h11.NEED_DATA:
-                if self.connection.they_are_waiting_for_100_continue:
-                    await self._accepted.write(
-                        self.connection.send(h11.InformationalResponse(status_code=100, headers=[])) or b""
+                if self._h11.they_are_waiting_for_100_continue:
+                    await self._client.write(
+                        self._h11.send(h11.InformationalResponse(status_code=100, headers=[])) or b""
                     )
-                data = await self._accepted.read()
+                data = await self._client.read()
                 if not data:
                     return {"type": "http.disconnect"}
-                self.connection.receive_data(data)
+                self._h11.receive_data(data)
             elif isinstance(event, h11.Data):
                 return {"type": "http.request", "body": self._merge_chunks(event), "more_body": True}
             elif isinstance(event, h11.EndOfMessage):
-                if self.connection.our_state is not h11.DONE:
+                if self._h11.our_state is not h11.DONE:
                     await self._take_turn()  # The body is decoded next, at a time that the client controls.
                 return {"type": "http.request", "body": b"", "more_body": False}
             elif event is h11.PAUSED:
@@ -303,7 +209,7 @@ class Protocol(H11Protocol):
 
     def _next_event(self) -> Any:
         try:
-            return self.connection.next_event()
+            return self._h11.next_event()
         except h11.RemoteProtocolError as error:
             raise Invalid(f"malformed body: {error}") from error
 
@@ -320,7 +226,7 @@ class Protocol(H11Protocol):
         if not message.get("more_body", False):
             data += self._encode(h11.EndOfMessage())
         if data:
-            await self._accepted.write(data)
+            await self._client.write(data)
 
     async def _send_buffered(self, response: Response) -> None:
         """Send an in-memory response in a single write."""
@@ -328,12 +234,12 @@ class Protocol(H11Protocol):
         code = response.status_code
         head = self._encode(h11.Response(status_code=code, reason=reason(code), headers=[*headers, date()]))
         body = self._encode(h11.Data(data=cast(DataBody, response.response).data))
-        await self._accepted.write(head + body + self._encode(h11.EndOfMessage()))
+        await self._client.write(head + body + self._encode(h11.EndOfMessage()))
 
     async def _send_error_response(self, status_code: int) -> None:
         """Send a JSON error response to a malformed HTTP request."""
-        if self.connection.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            self._accepted.has_unread_request = True
+        if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            self._client.has_unread_request = True
             response = responses.error(status_code, "malformed HTTP request")
             # Otherwise a forwarding member would reuse the connection for another client.
             response.headers["Connection"] = "close"
@@ -343,49 +249,29 @@ class Protocol(H11Protocol):
         """Prepare the connection for the next request, or close it. Discards up to `left` bytes of unread body."""
         try:
             if await self._drain(left):
-                self.connection.start_next_cycle()
+                self._h11.start_next_cycle()
                 self._ahead = None
-                self._accepted.end_request()
+                self._client.end_request()
                 return
         except (h11.ProtocolError, Invalid):
             pass
-        self._accepted.has_unread_request = self.connection.their_state is h11.SEND_BODY
-        self._accepted.end()
+        self._client.has_unread_request = self._h11.their_state is h11.SEND_BODY
+        self._client.end()
 
     async def _drain(self, left: int) -> bool:
         """Discard up to `left` bytes of unread request body, and return whether the connection can be reused."""
-        if self.connection.our_state is not h11.DONE or self.connection.they_are_waiting_for_100_continue:
+        if self._h11.our_state is not h11.DONE or self._h11.they_are_waiting_for_100_continue:
             return False
         with trio.move_on_after(DRAIN_SECONDS):
-            while self.connection.their_state is h11.SEND_BODY and left > 0:
+            while self._h11.their_state is h11.SEND_BODY and left > 0:
                 message = await self._receive()
                 if message["type"] != "http.request":
                     return False
                 left -= max(len(message["body"]), _MIN_DRAIN_COST)
-        return self.connection.their_state is h11.DONE
+        return self._h11.their_state is h11.DONE
 
-    def _encode(self, event: H11SendableEvent) -> bytes:
-        return self.connection.send(event) or b""
-
-
-async def _run_websocket(
-    app: App, group: TaskGroup, discarding: trio.CancelScope, scope: Any, receive: Any, send: Any
-) -> None:
-    """Run a websocket handler, then discard its unread messages.
-
-    hypercorn would otherwise block on its full queue and never close the connection. This is not a method, because that
-    would put each `Protocol` in a reference cycle.
-    """
-
-    async def discard() -> None:
-        with discarding:
-            while True:
-                await receive()
-
-    try:
-        await app(scope, receive, send)
-    finally:
-        group.spawn(discard)
+    def _encode(self, event: h11.Event) -> bytes:
+        return self._h11.send(event) or b""
 
 
 def reason(code: int) -> bytes:
@@ -396,20 +282,3 @@ def reason(code: int) -> bytes:
 def date() -> tuple[bytes, bytes]:
     """Return the Date header for a response."""
     return (b"date", format_date_time(time()).encode("ascii"))
-
-
-NO_BODY = Body(cast(Any, None), 0)
-
-
-def _is_handshake(headers: list[tuple[bytes, bytes]], version: str) -> bool:
-    """Return whether a request is a valid websocket handshake. The headers are untrusted and may hold any bytes.
-
-    A body is rejected because it could not be forwarded to another member. HTTP/1.1 is required because hypercorn
-    checks no key for later versions.
-    """
-    if any(name == b"transfer-encoding" or (name == b"content-length" and int(value)) for name, value in headers):
-        return False
-    try:
-        return version == "1.1" and Handshake(headers, version).is_valid()
-    except UnicodeDecodeError:
-        return False

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import structlog
 import trio
-from hypercorn.events import Closed, Event, RawData
-from hypercorn.trio.worker_context import WorkerContext
 
 from lxdnode.api.app import App
 from lxdnode.node.auth.identity import Caller, Peer
@@ -49,7 +47,11 @@ class Connection:
     """An accepted client connection."""
 
     def __init__(
-        self, context: WorkerContext, stream: trio.abc.Stream, peer: Peer, on_trusted: Callable[[], None] = lambda: None
+        self,
+        shutting_down: trio.Event,
+        stream: trio.abc.Stream,
+        peer: Peer,
+        on_trusted: Callable[[], None] = lambda: None,
     ) -> None:
         """Wrap an accepted stream. `on_trusted` is called when its websocket is tied to a trusted caller."""
         self.stream = stream
@@ -64,7 +66,7 @@ class Connection:
         """Whether the client was untrusted when it connected."""
         self.has_unread_request = False
         """Whether the connection is being closed before the client has finished sending its request."""
-        self._context = context
+        self._shutting_down = shutting_down
         self._on_trusted = on_trusted
         self._deadline = trio.current_time() + KEEP_ALIVE
         self._reading = trio.CancelScope()
@@ -87,13 +89,6 @@ class Connection:
                 return b""
         return b""
 
-    async def send(self, event: Event) -> None:
-        """Handle a write or close event from hypercorn's protocol."""
-        if isinstance(event, RawData):
-            await self.write(event.data)
-        elif isinstance(event, Closed):
-            self.end()
-
     def begin_request(self) -> None:
         """Mark the connection as busy and disable its idle timeout."""
         self.idle = False
@@ -103,7 +98,7 @@ class Connection:
         """Mark the connection as idle and restart its idle timeout, or close it if the server is shutting down."""
         self.idle = True
         self._deadline = trio.current_time() + KEEP_ALIVE
-        if self._context.terminated.is_set():
+        if self._shutting_down.is_set():
             self.end()
 
     async def write(self, data: bytes) -> None:
@@ -154,16 +149,15 @@ class Connection:
         await trio.aclose_forcefully(self.stream)
 
 
-ProtocolHandler = Callable[[Connection, App, WorkerContext], Awaitable[None]]
+ProtocolHandler = Callable[[Connection, App], Awaitable[None]]
 
 
 class Server:
-    """Serves accepted connections for the API application. `speak` runs the HTTP protocol on one connection."""
+    """Serves accepted connections for the API application. `protocol` runs the HTTP protocol on one connection."""
 
     def __init__(self, app: App, protocol: ProtocolHandler) -> None:
         self._app = app
         self._protocol = protocol
-        self._context = WorkerContext(None)
         self._connections: set[Connection] = set()
         self._all_closed = trio.Event()
         self._catch_up_deadline = math.inf
@@ -181,11 +175,11 @@ class Server:
         """Serve the requests of one connection until it closes. `on_trusted` is passed to `Connection`."""
         if peer.kind == "tls" and trio.current_time() < self._catch_up_deadline:
             await self._catch_up()
-        connection = Connection(self._context, stream, peer, on_trusted)
+        connection = Connection(self._app.shutting_down, stream, peer, on_trusted)
         connection.is_untrusted = not self.trusts(peer)
         self._connections.add(connection)
         try:
-            await self._protocol(connection, self._app, self._context)
+            await self._protocol(connection, self._app)
         finally:
             self._connections.discard(connection)
             if not self._connections:
@@ -220,7 +214,6 @@ class Server:
 
         The caller must have stopped accepting connections. Requests still running afterwards end with their nursery.
         """
-        await self._context.terminated.set()
         self._app.shutting_down.set()
         for connection in list(self._connections):
             if connection.idle or connection.is_websocket:

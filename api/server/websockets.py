@@ -5,14 +5,12 @@ from dataclasses import replace
 from typing import Any, cast
 
 import trio
-from quart_trio.asgi import TrioASGIWebsocketConnection
 from wsproto.connection import Connection, ConnectionState
 from wsproto.events import Event, Message
 
-from lxdnode.api.request import Body, headers_of
 from lxdnode.node.auth.identity import Caller
 
-_ABNORMAL = 1006
+ABNORMAL_CLOSURE = 1006
 """Websocket close code for a connection lost without a close frame (RFC 6455, 7.4.1)."""
 
 
@@ -42,9 +40,9 @@ class MessageSplitter:
     def events(self) -> Iterator[Event]:
         """Yield the received websocket events, splitting long messages unless that is disabled."""
         for event in self._connection.events():
-            found = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event
-            if found is not None:
-                yield found
+            part = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event
+            if part is not None:
+                yield part
 
     def _cut(self, event: Message[Any]) -> Event | None:
         self._length += len(event.data)
@@ -56,31 +54,6 @@ class MessageSplitter:
             return event
         self._length, self._is_cut = 0, True
         return replace(event, message_finished=True)
-
-
-class WebsocketConnection(TrioASGIWebsocketConnection):
-    """Quart websocket connection that closes the message queue on disconnect instead of cancelling the handler.
-
-    The handler can therefore still read the messages that were sent before the close.
-    """
-
-    async def __call__(self, receive: Any, send: Any) -> None:
-        scope = cast(dict[str, Any], self.scope)
-        scope["lxdnode.headers"] = headers_of(scope["headers"])
-        scope["lxdnode.body"] = Body(receive, 0)
-        scope["lxdnode.gone"] = trio.Event()
-        await super().__call__(receive, send)
-
-    async def handle_messages(self, nursery: trio.Nursery, receive: Any) -> None:  # type: ignore[override]
-        gone = cast(dict[str, Any], self.scope)["lxdnode.gone"]
-        async with self.send_channel:
-            while (message := await receive())["type"] != "websocket.disconnect":
-                if message["type"] == "websocket.receive":
-                    text = message.get("text")
-                    await self.send_channel.send(message["bytes"] if text is None else text)
-            cast(dict[str, Any], self.scope)["lxdnode.code"] = message.get("code", _ABNORMAL)
-        gone.set()
-        self._closed = True
 
 
 class Socket:
@@ -126,7 +99,7 @@ class Socket:
     @property
     def is_broken(self) -> bool:
         """Whether the connection was lost without a close frame from the client."""
-        return bool(self._websocket.scope.get("lxdnode.code") == _ABNORMAL)
+        return bool(self._websocket.scope.get("lxdnode.code") == ABNORMAL_CLOSURE)
 
     async def wait_disconnected(self) -> None:
         """Wait until the client closes the websocket or the connection is lost."""

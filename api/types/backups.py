@@ -1,4 +1,4 @@
-"""Request and response types of /1.0/containers/NAME/backups."""
+"""Request and response types of /1.0/instances/NAME/backups."""
 
 from datetime import UTC, datetime
 

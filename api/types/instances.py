@@ -1,4 +1,4 @@
-"""Request and response types of /1.0/containers."""
+"""Request and response types of /1.0/instances."""
 
 from datetime import datetime
 from typing import Any

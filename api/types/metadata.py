@@ -1,4 +1,4 @@
-"""Request types of /1.0/containers/NAME/metadata."""
+"""Request types of /1.0/instances/NAME/metadata."""
 
 import msgspec
 

@@ -8,11 +8,11 @@ import random
 import socket
 import ssl
 import uuid
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
-from typing import Any, cast
+from types import SimpleNamespace
+from typing import Any, Unpack, cast
 
 import h11
 import msgspec
@@ -20,7 +20,7 @@ import trio
 
 from lxdnode.api.app import App
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.route import Route, declared
+from lxdnode.api.route import ApiBlueprint, H, Options
 from lxdnode.api.routes import certificates, events, operations, profiles, server
 from lxdnode.api.server import http11
 from lxdnode.api.server.listener import Server, bind_unix, serve_unix
@@ -42,7 +42,7 @@ from lxdnode.node.tls.keypair import KeyPair, generate, save
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.node import RaftNode
 
-ROUTES = [one for module in (server, certificates, profiles, operations, events) for one in declared(module)]
+ROUTES = [module.blueprint for module in (server, certificates, profiles, operations, events)]
 
 
 class HttpResponse(msgspec.Struct, frozen=True):
@@ -170,7 +170,7 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def cluster(directory: Path, count: int, routes: Sequence[Route] = ()) -> AsyncIterator[list[ApiMember]]:
+async def cluster(directory: Path, count: int, routes: Sequence[ApiBlueprint] = ()) -> AsyncIterator[list[ApiMember]]:
     """Run members m1 to mN that have records of each other.
 
     Each has an independent Raft log, so this exercises API traffic between members but not replication.
@@ -207,7 +207,7 @@ async def cluster(directory: Path, count: int, routes: Sequence[Route] = ()) -> 
 
 
 @asynccontextmanager
-async def single_member(directory: Path, routes: Sequence[Route] = ()) -> AsyncIterator[ApiMember]:
+async def single_member(directory: Path, routes: Sequence[ApiBlueprint] = ()) -> AsyncIterator[ApiMember]:
     """Run a single member."""
     async with cluster(directory, 1, routes) as sites:
         yield sites[0]
@@ -220,7 +220,7 @@ async def _start(
     members: Sequence[Member],
     own: KeyPair,
     shown: KeyPair,
-    routes: Sequence[Route],
+    routes: Sequence[ApiBlueprint],
 ) -> ApiMember:
     home = directory / member.name
     home.mkdir()
@@ -290,10 +290,20 @@ def node_of(call: ApiRequest) -> Any:
     return call.node
 
 
-def routes_of(**handlers: Any) -> list[Route]:
-    """Return the routes declared by handlers defined in a test."""
-    module = ModuleType("routes")
-    for name, handler in handlers.items():
-        handler.__module__ = module.__name__
-        setattr(module, name, handler)
-    return declared(module)
+def route(method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H]:
+    """Declare a handler that a test defines. `routes_of` adds it to a blueprint."""
+
+    def declare(handler: H) -> H:
+        vars(handler).setdefault("routes", []).append((method, path, options))
+        return handler
+
+    return declare
+
+
+def routes_of(**handlers: Any) -> list[ApiBlueprint]:
+    """Return a blueprint with the routes of handlers that were declared with `route`."""
+    blueprint = ApiBlueprint("test_" + "_".join(handlers), __name__)
+    for handler in handlers.values():
+        for method, path, options in handler.routes:
+            blueprint.api_route(method, path, **options)(handler)
+    return [blueprint]

@@ -78,7 +78,7 @@ ROUTES = routes.declarations()
 
 @pytest.mark.parametrize(
     "route",
-    [one for one in ROUTES if not (one.websocket or one.long or one.path in LEFT_OUT)],
+    [one for one in ROUTES if not (one.websocket or one.long_running or one.path in LEFT_OUT)],
     ids=lambda route: f"{route.method} {route.path}",
 )
 def test_malformed_requests_leak_no_python_errors(odd: Daemon, route: Route) -> None:

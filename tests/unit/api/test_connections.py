@@ -11,11 +11,10 @@ from quart.wrappers import Response
 
 from lxdnode.api import responses
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.route import route
 from lxdnode.api.server import listener
 from lxdnode.api.server.listener import bind_unix
 from lxdnode.node.errors import NodeError
-from tests.harness.inprocess_api import ApiMember, Client, node_of, routes_of, single_member
+from tests.harness.inprocess_api import ApiMember, Client, node_of, route, routes_of, single_member
 from tests.harness.loop_lag import assert_loop_responsive
 
 MIB = 2**20
@@ -35,7 +34,7 @@ async def send_bytes(call: ApiRequest) -> Response:
     return responses.raw(chunks(), {"X-LXD-type": "file"}, length=16 * MIB)
 
 
-@route("GET", "/long", long=True)
+@route("GET", "/long", long_running=True)
 async def wait_long(call: ApiRequest) -> Response:
     node_of(call).seen.append("began")
     try:
@@ -51,7 +50,7 @@ async def work(call: ApiRequest) -> Response:
     return responses.empty()
 
 
-@route("POST", "/guest", guest=True)
+@route("POST", "/guest", allow_untrusted=True)
 async def work_for_guests(call: ApiRequest) -> Response:
     await call.json(dict)
     return responses.empty()

@@ -1,18 +1,20 @@
 """Request routing and validation before the handler runs, and the format of responses and errors."""
 
+import weakref
 from pathlib import Path
 
 import h11
 import msgspec
 import pytest
+import quart
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api import responses
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.route import route
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound, TooLarge
 from lxdnode.node.settings import db as setting_db
-from tests.harness.inprocess_api import ApiMember, routes_of, single_member
+from tests.harness.inprocess_api import ApiMember, route, routes_of, single_member
 
 
 class Thing(msgspec.Struct):
@@ -278,3 +280,53 @@ async def _set(site: ApiMember, config: dict[str, str]) -> None:
         requestor="test",
         request="TEST",
     )
+
+
+async def test_quart_hooks_and_error_handlers_apply(tmp_path: Path) -> None:
+    seen: list[str] = []
+
+    async def before() -> None:
+        seen.append(quart.request.path)
+
+    async def after(response: Response) -> Response:
+        response.headers["X-Blueprint"] = quart.request.blueprint or ""
+        return response
+
+    async def handle_key_error(_error: KeyError) -> Response:
+        return responses.error(418, "handled")
+
+    async with single_member(tmp_path, ROUTES) as site:
+        site.app.before_request(before)
+        site.app.after_request(after)
+        site.app.register_error_handler(KeyError, handle_key_error)
+        assert (await site.request("GET", "/1.0")).headers["x-blueprint"] == "server"
+        assert (await site.request("GET", "/1.0/things/bug")).status == 418
+        assert seen == ["/1.0", "/1.0/things/bug"]
+
+
+async def test_unknown_project_is_rejected_for_http_and_websockets(tmp_path: Path) -> None:
+    async with single_member(tmp_path) as site:
+        for response in (
+            await site.request("GET", "/1.0?project=other"),
+            await site.request("GET", "/1.0/profiles?project=other"),
+            await (await site.connect()).upgrade("/1.0/events?project=other"),
+        ):
+            assert response.status == 404
+            assert "Project 'other' not found" in response.json["error"]
+
+
+async def test_background_task_does_not_keep_its_request_alive(tmp_path: Path) -> None:
+    """A task inherits Quart's context from the request that starts it."""
+    requests: list[weakref.ref[ApiRequest]] = []
+
+    @route("POST", "/spawn")
+    async def spawn(request: ApiRequest) -> Response:
+        requests.append(weakref.ref(request))
+        site.nursery.start_soon(trio.sleep_forever)
+        return responses.empty()
+
+    async with single_member(tmp_path, routes_of(spawn=spawn)) as site:
+        client = await site.connect()
+        assert (await client.request("POST", "/spawn")).status == 200
+        await client.request("GET", "/1.0")
+        assert requests[0]() is None

@@ -12,13 +12,12 @@ from trio_websocket import wrap_client_stream
 from lxdnode.api import responses
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.route import route
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.http.h11_limits import MAX_HEADERS
 from lxdnode.node.http.operation_websockets import OperationWebsockets, receive_into
 from lxdnode.node.members import peers
 from lxdnode.node.operations.operations import Operation, operation_id
-from tests.harness.inprocess_api import ApiMember, Client, cluster, node_of, routes_of
+from tests.harness.inprocess_api import ApiMember, Client, cluster, node_of, route, routes_of
 
 MIB = 2**20
 
@@ -98,7 +97,7 @@ async def sink_box(call: ApiRequest) -> Response:
     return responses.empty()
 
 
-@route("GET", "/public", guest=True)
+@route("GET", "/public", allow_untrusted=True)
 async def show_public(call: ApiRequest) -> Response:
     return await show_box(call)
 

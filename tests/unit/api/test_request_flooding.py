@@ -9,9 +9,8 @@ from quart.wrappers import Response
 
 from lxdnode.api import responses
 from lxdnode.api.request import UNTRUSTED_JSON_LIMIT, ApiRequest
-from lxdnode.api.route import route
 from lxdnode.node.members.join_request import JoinPayload
-from tests.harness.inprocess_api import routes_of, single_member
+from tests.harness.inprocess_api import route, routes_of, single_member
 from tests.harness.loop_lag import assert_loop_responsive
 from tests.harness.task_steps import EMPTY_FRAME_TAIL, UPGRADE_REQUEST, measure_steps
 
@@ -21,7 +20,7 @@ async def count_bytes(call: ApiRequest) -> Response:
     return responses.sync(sum([len(chunk) async for chunk in call.stream()]))
 
 
-@route("POST", "/join", guest=True)
+@route("POST", "/join", allow_untrusted=True)
 async def read_joiner(call: ApiRequest) -> Response:
     await call.json(JoinPayload)
     return responses.empty()

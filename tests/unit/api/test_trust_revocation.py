@@ -12,10 +12,9 @@ from quart.wrappers import Response
 from lxdnode.api.auth import REQUESTOR_HEADER
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import sync
-from lxdnode.api.route import route
 from lxdnode.node.members import db as member_db
 from lxdnode.node.tls.keypair import KeyPair, generate
-from tests.harness.inprocess_api import ApiMember, cluster, routes_of
+from tests.harness.inprocess_api import ApiMember, cluster, route, routes_of
 from tests.harness.raft.cluster import within
 
 

@@ -25,7 +25,6 @@ from lxdnode.api import image_export, request, responses
 from lxdnode.api.auth import RequestLimiter
 from lxdnode.api.filtering import parse
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.route import declared, route
 from lxdnode.api.routes import images
 from lxdnode.node.auth.identity import Caller, Peer
 from lxdnode.node.errors import Invalid
@@ -35,7 +34,7 @@ from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.stream import TLSStream
 from tests.harness.certificates import expensive_chain
-from tests.harness.inprocess_api import ApiMember, Client, routes_of, single_member
+from tests.harness.inprocess_api import ApiMember, Client, route, routes_of, single_member
 from tests.harness.loop_lag import assert_loop_responsive, frozen_gc
 from tests.harness.tls_key_updates import KeyUpdates
 
@@ -48,7 +47,7 @@ async def count_bytes(call: ApiRequest) -> Response:
     return responses.sync(sum([len(chunk) async for chunk in call.stream()]))
 
 
-@route("POST", "/guest", guest=True)
+@route("POST", "/guest", allow_untrusted=True)
 async def read_body(call: ApiRequest) -> Response:
     await call.json(dict)
     return responses.empty()
@@ -204,7 +203,7 @@ async def test_filtering_1000_images_does_not_block_event_loop(tmp_path: Path) -
     """Regression: each request blocked the loop for 0.3 s, and eight untrusted requests can run at once."""
     image = Image(size=1, architecture="x86_64", public=True, properties={"os": "busybox"})
     wanted = quote(" or ".join(["properties.os eq debian"] * 32))
-    async with single_member(tmp_path, declared(images)) as site:
+    async with single_member(tmp_path, [images.blueprint]) as site:
 
         def add(draft: Tx) -> None:
             for _ in range(250):
@@ -370,7 +369,7 @@ async def test_unread_download_uses_little_memory(tmp_path: Path) -> None:
     async def export(_call: ApiRequest) -> Response:
         return await image_export.send_file(image, {})
 
-    async with single_member(tmp_path, routes_of(export=route("GET", "/export", guest=True)(export))) as site:
+    async with single_member(tmp_path, routes_of(export=route("GET", "/export", allow_untrusted=True)(export))) as site:
         clients = [await site.connect_tls() for _ in range(count)]
         tracemalloc.start()
         for client in clients:
