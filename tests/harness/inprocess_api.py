@@ -245,7 +245,7 @@ async def _start(
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),
-        containers=cast(Any, SimpleNamespace(runner=SimpleNamespace(version="5.0.2"))),
+        containers=cast(Any, SimpleNamespace(runner=SimpleNamespace(driver=SimpleNamespace(version="5.0.2")))),
         **dict.fromkeys(
             ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "unknown"),
             cast(Any, None),
