@@ -229,7 +229,8 @@ def test_disabling_auto_update_aborts_running_update(
     site.requests.clear()
 
     def ends() -> int:
-        return sum(one.output().count(f"image {how}updated") for one in cluster.members for how in ("", "not "))
+        events = ("image updated", "failed to update image")
+        return sum(one.output().count(event) for one in cluster.members for event in events)
 
     before = ends()
     member.kill()
