@@ -98,7 +98,8 @@ def _report(results: list[Result], out: Path) -> int:
             if step and step.message:
                 print(f"    {side} said: {step.message}")
     print(f"\n{len(results)} steps compared, {len(failed)} differ. Details: {out}/result.json")
-    if any(result.lxd and result.lxd.observed.get("http") == "no response" for result in results):
+    unexplained = (result.lxd for result in results if result.verdict != "accepted")
+    if any(step and step.observed.get("http") == "no response" for step in unexplained):
         print("LXD did not respond to some requests, so the comparison is incomplete")
         return 2
     return 1 if failed else 0
