@@ -1,12 +1,15 @@
-"""Reject TLS peer certificate chains that are expensive to parse, before OpenSSL parses them.
+"""Reject TLS peer certificate chains that are expensive to parse, before OpenSSL receives them.
 
-OpenSSL decodes every certificate's key before any verification. With explicit elliptic curve parameters, that can take
-0.15 s per key, and 270 keys fit in one message. TLS forbids such curves (RFC 8422, 5.1.1).
+OpenSSL decodes every certificate's key before it calls any callback that can fail the handshake. With explicit elliptic
+curve parameters, which TLS forbids (RFC 8422, 5.1.1), a certificate of 371 bytes takes 0.3 s. A size limit therefore
+cannot help: a normal chain is as large as a dozen of those. Instead, handshake records are checked on their way to
+OpenSSL. TLS 1.3 encrypts them, with a secret that OpenSSL's key log callback provides.
 """
 
-from typing import Any
-
-from cryptography.hazmat.bindings.openssl.binding import Binding
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from OpenSSL import SSL
 
 MAX_CERTIFICATES = 40
@@ -18,43 +21,138 @@ _NO_ISSUER = -2
 
 Even one issuer can cost two seconds, because every name is compared with every name constraint.
 """
-_HANDSHAKE, _CERTIFICATE, _HEADER_SIZE = 22, 11, 4
-_ffi: Any = Binding.ffi
-_lib: Any = Binding.lib
+_CHANGE_CIPHER_SPEC, _ALERT, _HANDSHAKE, _APPLICATION_DATA = 20, 21, 22, 23
+_CERTIFICATE, _COMPRESSED_CERTIFICATE = 11, 25
+_RECORD_HEADER, _MESSAGE_HEADER, _NONCE_SIZE = 5, 4, 12
+_TLS13_SUITES: dict[str, tuple[type[AESGCM | ChaCha20Poly1305], int, hashes.HashAlgorithm]] = {
+    "TLS_AES_128_GCM_SHA256": (AESGCM, 16, hashes.SHA256()),
+    "TLS_AES_256_GCM_SHA384": (AESGCM, 32, hashes.SHA384()),
+    "TLS_CHACHA20_POLY1305_SHA256": (ChaCha20Poly1305, 32, hashes.SHA256()),
+}
+"""Cipher, key size and hash of each TLS 1.3 cipher suite that OpenSSL enables by default."""
+_SCREENED = object()
+"""Application data of a context whose connections are screened."""
 
 
 def reject_expensive_chains(context: SSL.Context) -> None:
-    """Make TLS handshakes on a context fail if the peer's certificate chain is expensive to parse.
+    """Make the handshake of each `ScreenedConnection` on a context fail if the peer's chain is expensive to parse.
 
-    Only the leaf of an accepted chain is verified, so use this only where peers are identified by fingerprint.
-    pyOpenSSL has no API for this check, and its verify callback runs too late. A byte limit would not work: a normal
-    chain is as large as a dozen expensive keys.
+    Only the leaf of an accepted chain is verified, so use this only where peers are identified by fingerprint. The
+    context must request the peer's certificate, and must not resume sessions.
     """
     context.set_verify_depth(_NO_ISSUER)
-    _lib.SSL_CTX_set_msg_callback(context._context, _CALLBACK)
+    context.set_options(SSL.OP_NO_RENEGOTIATION)  # Only the first handshake is screened.
+    context.set_keylog_callback(_on_secret)
+    context.set_app_data(_SCREENED)
 
 
-def _on_tls_message(
-    is_sent: int, version: int, kind: int, data: Any, length: int, _connection: Any, _argument: Any
-) -> None:
-    """OpenSSL message callback that corrupts an expensive Certificate message, since it cannot return an error."""
-    if kind != _HANDSHAKE or is_sent or length <= _HEADER_SIZE:
-        return
-    message = _ffi.buffer(data, length)
-    if message[0] == bytes([_CERTIFICATE]) and _is_expensive(message[_HEADER_SIZE:], version):
-        message[_HEADER_SIZE] = b"\xff"  # First byte of a length field in every TLS version.
+def _on_secret(connection: SSL.Connection, line: bytes) -> None:
+    label, _client_random, secret = line.split()
+    if isinstance(connection, ScreenedConnection) and label == connection.peer_secret_label:
+        connection.peer_secret = bytes.fromhex(secret.decode())
 
 
-_CALLBACK = _ffi.callback("void (*)(int, int, int, void *, size_t, SSL *, void *)", _on_tls_message)
+class ScreenedConnection(SSL.Connection):
+    """A TLS connection on memory BIOs that checks each record up to the peer's Certificate message.
+
+    Pass received data to `feed`, and call `handshake`. Anything that cannot be checked fails the handshake.
+    """
+
+    def __init__(self, context: SSL.Context, *, is_client: bool) -> None:
+        super().__init__(context, None)
+        (self.set_connect_state if is_client else self.set_accept_state)()
+        self.peer_secret_label = (b"SERVER" if is_client else b"CLIENT") + b"_HANDSHAKE_TRAFFIC_SECRET"
+        self.peer_secret = b""
+        self._is_screening = context.get_app_data() is _SCREENED
+        self._unchecked = bytearray()  # Records that OpenSSL has not received yet.
+        self._messages = bytearray()  # Plaintext of the incomplete handshake message.
+        self._sequence = 0
+
+    def feed(self, data: bytes | memoryview) -> None:
+        """Accept data from the peer."""
+        if self._is_screening:
+            self._unchecked += data
+        else:
+            self.bio_write(data)
+
+    def handshake(self) -> None:
+        """Continue the handshake. OpenSSL gets one record at a time, because one may yield the secret for the next.
+
+        Raises:
+            SSL.WantReadError: More data is needed.
+            SSL.Error: The handshake failed.
+        """
+        while True:
+            try:
+                self.do_handshake()
+            except SSL.WantReadError:
+                if not self._pass_record():
+                    raise
+            else:
+                if self._is_screening:
+                    raise SSL.Error("the peer sent no Certificate message")
+                return
+
+    def _pass_record(self) -> bool:
+        """Check the next record and pass it to OpenSSL. Return False if it is incomplete."""
+        if self._unchecked and self._unchecked[0] not in (_CHANGE_CIPHER_SPEC, _ALERT, _HANDSHAKE, _APPLICATION_DATA):
+            raise SSL.Error("the peer does not speak TLS")
+        size = _RECORD_HEADER + int.from_bytes(self._unchecked[3:_RECORD_HEADER])
+        if len(self._unchecked) < size:
+            return False
+        record = bytes(self._unchecked[:size])
+        plaintext = self._decrypt(record) if record[0] == _APPLICATION_DATA else record[_RECORD_HEADER:] + record[:1]
+        if plaintext[-1:] == bytes([_HANDSHAKE]):
+            self._check_messages(plaintext[:-1])
+        if not self._is_screening:
+            size = len(self._unchecked)
+        self.bio_write(bytes(self._unchecked[:size]))
+        del self._unchecked[:size]
+        return True
+
+    def _decrypt(self, record: bytes) -> bytes:
+        """Return the content of a TLS 1.3 record, followed by its content type (RFC 8446, 5.2 and 7.3)."""
+        suite = _TLS13_SUITES.get(self.get_cipher_name() or "")
+        if suite is None or not self.peer_secret:
+            raise SSL.Error("the peer sent an unexpected encrypted record")
+        cipher, key_size, digest = suite
+        key = _expand_label(self.peer_secret, digest, b"tls13 key", key_size)
+        nonce = int.from_bytes(_expand_label(self.peer_secret, digest, b"tls13 iv", _NONCE_SIZE)) ^ self._sequence
+        self._sequence += 1
+        try:
+            padded = cipher(key).decrypt(nonce.to_bytes(_NONCE_SIZE), record[_RECORD_HEADER:], record[:_RECORD_HEADER])
+        except InvalidTag:
+            raise SSL.Error("the peer sent a record that cannot be decrypted") from None
+        return padded.rstrip(b"\0")
+
+    def _check_messages(self, fragment: bytes) -> None:
+        """Check the handshake messages that a fragment completes. OpenSSL limits the size of an incomplete one."""
+        self._messages += fragment
+        while len(self._messages) >= (size := _MESSAGE_HEADER + int.from_bytes(self._messages[1:_MESSAGE_HEADER])):
+            kind, body = self._messages[0], bytes(self._messages[_MESSAGE_HEADER:size])
+            del self._messages[:size]
+            if kind == _COMPRESSED_CERTIFICATE:
+                raise SSL.Error("compressed certificates are not accepted")
+            if kind == _CERTIFICATE:
+                if _is_expensive(body, is_tls13=bool(self.peer_secret)):
+                    raise SSL.Error(
+                        f"the peer's chain has more than {MAX_CERTIFICATES} certificates or explicit curve parameters"
+                    )
+                self._is_screening = False
+                self._messages.clear()
 
 
-def _is_expensive(body: bytes, version: int) -> bool:
+def _expand_label(secret: bytes, digest: hashes.HashAlgorithm, label: bytes, size: int) -> bytes:
+    """Compute HKDF-Expand-Label with an empty context (RFC 8446, 7.1)."""
+    return HKDFExpand(digest, size, size.to_bytes(2) + bytes([len(label)]) + label + b"\0").derive(secret)
+
+
+def _is_expensive(body: bytes, *, is_tls13: bool) -> bool:
     """Return whether a TLS Certificate message has too many certificates or explicit curve parameters.
 
     See RFC 5246, 7.4.2 and RFC 8446, 4.4.2.
     """
-    is_tls13 = version >= SSL.TLS1_3_VERSION
-    at = 1 + body[0] + 3 if is_tls13 else 3
+    at = 1 + int.from_bytes(body[:1]) + 3 if is_tls13 else 3
     for _ in range(MAX_CERTIFICATES):
         at += 3 + int.from_bytes(body[at : at + 3])
         if is_tls13:

@@ -11,6 +11,8 @@ import trio
 from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, dump_certificate
 
+from lxdnode.node.tls.chain_limits import ScreenedConnection
+
 _READ = 256 * 2**10
 _RECORD = 16 * 2**10
 _CIPHERTEXT_READ = _READ + _READ // 16
@@ -95,9 +97,8 @@ class TLSStream(trio.abc.HalfCloseableStream):
             app_data: Application data made available to the context's callbacks.
         """
         self.transport_stream = transport
-        self._tls = SSL.Connection(context, None)
+        self._tls = ScreenedConnection(context, is_client=is_client)
         self._tls.set_app_data(app_data)
-        (self._tls.set_connect_state if is_client else self._tls.set_accept_state)()
         if name:
             self._tls.set_tlsext_host_name(name.encode())
         self._flushing = trio.Lock()
@@ -125,11 +126,11 @@ class TLSStream(trio.abc.HalfCloseableStream):
     def _handshake_step(self) -> str:
         """Run one TLS handshake step. Return "" if the handshake is complete, otherwise the reason why not.
 
-        This does not raise: the traceback would form a reference cycle with the connection, and cycles that exist when
-        the garbage collector freezes objects are never freed.
+        This does not raise: the traceback would form a reference cycle with the connection, and keep its buffers
+        allocated until the next garbage collection.
         """
         try:
-            self._tls.do_handshake()
+            self._tls.handshake()
         except SSL.WantReadError:
             return _WANT_READ
         except SSL.Error as error:
@@ -189,7 +190,7 @@ class TLSStream(trio.abc.HalfCloseableStream):
         """Pass the next received records to OpenSSL. Return False at EOF."""
         records = await self._records.receive_some()
         if records:
-            self._tls.bio_write(records)
+            self._tls.feed(records)
         else:
             self._tls.bio_shutdown()
         return bool(records)

@@ -166,6 +166,24 @@ async def test_expensive_client_keys_are_rejected_unparsed(
         assert time.thread_time() - began < CPU_LIMIT
 
 
+@pytest.mark.parametrize("suite", [b"AES_128_GCM_SHA256", b"AES_256_GCM_SHA384", b"CHACHA20_POLY1305_SHA256"])
+@pytest.mark.parametrize("is_expensive", [False, True])
+async def test_chain_in_several_records_is_checked_with_each_tls13_suite(suite: bytes, is_expensive: bool) -> None:
+    large = issued(called("0"), called("1"), {"2a03": bytes(40_000)})
+    context = context_presenting([large, *(own_curves() if is_expensive else [])], SSL.TLS1_3_VERSION)
+    context.set_tls13_ciphersuites(b"TLS_" + suite)
+    ours, theirs = (trio.SocketStream(trio.socket.from_stdlib_socket(end)) for end in socket.socketpair())
+    accepted = TLSStream(ours, make_context(keypair.generate()))
+    async with theirs, trio.open_nursery() as nursery, accepted:
+        nursery.start_soon(shake, TLSStream(theirs, context, is_client=True))
+        if is_expensive:
+            with pytest.raises(trio.BrokenResourceError, match="explicit curve parameters"):
+                await accepted.do_handshake(at_once)
+        else:
+            await accepted.do_handshake(at_once)
+            assert accepted.certificate == ATTACKER.der
+
+
 @VERSIONS
 async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_path: Path, version: int) -> None:
     keypair.load_or_generate(tmp_path, "server")
