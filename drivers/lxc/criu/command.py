@@ -57,7 +57,7 @@ def restore(
     state: str,
     directory: str,
     console: str,
-    owner: tuple[int, int],
+    owner: Sequence[int],
     ends: Mapping[str, str],
     alike: Sequence[str],
     script: str,
@@ -90,7 +90,7 @@ def _check(status: int) -> None:
         raise ChildProcessError(f"CRIU exited with status {status}")
 
 
-def _chown_checkpoint(state: Path, owner: tuple[int, int]) -> None:
+def _chown_checkpoint(state: Path, owner: Sequence[int]) -> None:
     """Let container root read a checkpoint. Time namespace images are world-readable, as CRIU reads them before IDs are
     mapped.
     """
@@ -102,7 +102,7 @@ def _chown_checkpoint(state: Path, owner: tuple[int, int]) -> None:
         clocks.chmod(0o644)
 
 
-def _open_console(state: Path, console: Path, owner: tuple[int, int], replaced: Mapping[str, str]) -> Settings:
+def _open_console(state: Path, console: Path, owner: Sequence[int], replaced: Mapping[str, str]) -> Settings:
     """Create the console PTY of a restored container, start its holder process, and return the CRIU settings for it.
 
     liblxc cannot pass a console to CRIU, because it creates its own only later.

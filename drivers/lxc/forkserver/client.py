@@ -1,7 +1,6 @@
 """Client of the liblxc fork server: keeps it running and sends it requests."""
 
 import importlib.util
-import marshal
 import os
 import socket
 import sys
@@ -11,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import trio
 
 from lxdnode.drivers.errors import DriverError
@@ -124,7 +124,7 @@ class Channel:
 
     async def send(self, request: dict[str, Any]) -> None:
         """Send the request and shut down the socket for writing."""
-        data = memoryview(marshal.dumps(request))
+        data = memoryview(msgpack.packb(request, unicode_errors="surrogatepass"))
         while data:
             try:
                 data = data[self._socket.send(data) :]
@@ -176,11 +176,11 @@ def _interposer() -> str:
 
 
 def _directories() -> list[str]:
-    """Return the fork server's import paths: for this package and for the liblxc binding."""
+    """Return the fork server's import paths: for this package, the liblxc binding and msgpack."""
     binding = importlib.util.find_spec("_lxc")
     if binding is None or binding.origin is None:
         raise DriverError("Cannot run containers: the Python package lxc is not installed")
-    return [str(Path(__file__).parents[4]), str(Path(binding.origin).parent)]
+    return [str(Path(__file__).parents[4]), str(Path(binding.origin).parent), str(Path(msgpack.__file__).parents[1])]
 
 
 @asynccontextmanager

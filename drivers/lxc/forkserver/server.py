@@ -3,7 +3,7 @@
 A request that hangs blocks only its own child. `main` expects a seqpacket socket as stdin and exits on EOF.
 
 Each message on the socket passes file descriptors: first a stream socket, the channel, and then any that the request
-needs. The request is a marshalled dict on the channel, terminated by a shutdown. Replies are lines of the form `NAME
+needs. The request is a MessagePack map on the channel, terminated by a shutdown. Replies are lines of the form `NAME
 VALUE`.
 
 Imports are minimal, using the C modules behind `lxc`, `signal` and `socket`, because every fork copies them. A command
@@ -16,12 +16,12 @@ import _signal as signal
 import _socket as socket
 import ctypes
 import gc
-import marshal
 import os
 import select
 import sys
 
 import _lxc as lxc
+import msgpack
 
 from lxdnode.drivers.lxc.forkserver import attach_checks, reset_process
 
@@ -125,7 +125,7 @@ def _serve(descriptors: Sequence[int]) -> bool:
             signal.signal(number, signal.SIG_DFL)
         reset_process.new_session_keyring()
         with open(descriptors[0], "rb", closefd=False) as file:
-            request = marshal.load(file) | {"channel": descriptors[0]}
+            request = msgpack.unpackb(file.read(), unicode_errors="surrogatepass") | {"channel": descriptors[0]}
         _ACTIONS[request["action"]](request, descriptors[1:], answer)
     except BaseException as error:  # The daemon waits for a reply, whatever the error.
         answer("error", f"{type(error).__name__}: {error}")
