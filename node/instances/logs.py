@@ -1,4 +1,4 @@
-"""Expire old container logs and truncate oversized ones.
+"""Expire old container logs.
 
 Only files in the per-container log directories are removed.
 """
@@ -7,7 +7,6 @@ import os
 import shutil
 import time
 from collections.abc import Collection
-from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -24,11 +23,6 @@ _EXPIRY_INTERVAL = 24 * _HOUR
 _MAX_FILE_AGE = 48 * _HOUR
 _MAX_ORPHAN_AGE = 24 * _HOUR
 _KEPT_FILE = "lxc.conf"
-_SIZE_CHECK_INTERVAL = 10.0
-"""Seconds between log size checks. inotify would wake the daemon for every line, and containers can exhaust its limits.
-"""
-_MAX_LOG_SIZE = 1 << 20
-"""Maximum size of a liblxc log, in bytes."""
 
 
 def check_dedicated_directory(logs: Path) -> None:
@@ -54,23 +48,6 @@ async def expire_periodically(node: Node) -> None:
         known = {one.name for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
         await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
         await trio.sleep(_EXPIRY_INTERVAL)
-
-
-async def truncate_periodically(node: Node) -> None:
-    """Periodically truncate oversized liblxc logs, until cancelled.
-
-    liblxc logs every unauthorized connection to its socket, so any local user could otherwise fill the disk.
-    """
-    while True:
-        await trio.to_thread.run_sync(_truncate_oversized, node.directory / "logs")
-        await trio.sleep(_SIZE_CHECK_INTERVAL)
-
-
-def _truncate_oversized(logs: Path) -> None:
-    for file in logs.glob("*/lxc.log"):
-        with suppress(OSError):  # Renamed or removed concurrently.
-            if file.lstat().st_size > _MAX_LOG_SIZE:
-                os.truncate(file, 0)
 
 
 def expire(logs: Path, known: Collection[str], now: float) -> None:

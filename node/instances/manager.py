@@ -76,7 +76,6 @@ class ContainerManager(Lifecycle):
                 await takeover.report_stopped()
             await self._recover(nursery)
             nursery.start_soon(logs.expire_periodically, self._node)
-            nursery.start_soon(logs.truncate_periodically, self._node)
             task_status.started()
             self.boot.may_start.set()
             await self.boot.start_containers(

@@ -81,29 +81,6 @@ def test_database_backup_to_stdout_keeps_the_symlink(server: Daemon, tmp_path: P
     assert file.read_bytes()[:4] == link.with_name("other").read_bytes()[:4]  # No other output precedes the backup.
 
 
-_SEND_DENIED_REQUESTS = """\
-import contextlib, os, socket, sys
-os.setgroups([]), os.setgid(12345), os.setuid(12345)
-refused = 0
-while refused < 4000:
-    with socket.socket(socket.AF_UNIX) as stranger, contextlib.suppress(BrokenPipeError):
-        stranger.connect("\\0" + sys.argv[1])
-        stranger.send(bytes(24))
-        stranger.recv(1)
-        refused += 1
-"""
-
-
-def test_liblxc_socket_cannot_be_used_to_fill_the_disk(guest: Guest) -> None:
-    """liblxc logs every rejected request on its command socket."""
-    guest.power("start")
-    log = guest.server.directory / "logs/evil/lxc.log"
-    name = guest.server.directory / "containers/evil/command"
-    subprocess.run([*host_of(guest.server).enter, sys.executable, "-c", _SEND_DENIED_REQUESTS, name], check=True)
-    assert "Message denied" in log.read_text()
-    within(15, "the log is short", lambda: log.stat().st_size < 1 << 20)
-
-
 _FLOOD_CONNECTIONS = """
 import os, socket, sys
 os.setgroups([]), os.setgid(12345), os.setuid(12345)

@@ -82,7 +82,6 @@ ALLOWED_CALLS = {
     "node/instances/running/handle.py: os.open": _OWN,
     "node/instances/running/attached_devices.py: temporary.write_bytes": _OWN,
     "node/instances/running/attached_devices.py: file.read_bytes": _OWN,
-    "node/instances/logs.py: os.truncate": _OWN,
     "node/instances/logs.py: shutil.rmtree": _OWN,
     "node/instances/instance_types.py: "
     "(files('lxdnode.node.instances') / 'instance-types.yaml').read_text": "our own package",
