@@ -188,7 +188,7 @@ def test_failed_exec_imports_no_python_code_from_container(guest: Guest) -> None
     synchronization read.
     """
     planted = {
-        f"{drivers.__path__[0]}/runtime/spawner.py": "# coding: cp1252\n",
+        f"{drivers.__path__[0]}/lxc/forkserver/server.py": "# coding: cp1252\n",
         f"{encodings.__path__[0]}/cp1252.py": "import os; os.mkdir('/imported')",
     }
     for path, text in planted.items():
