@@ -62,13 +62,10 @@ from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.version import VERSION
 from lxdnode.node.watchdog import watch_event_loop
 from lxdnode.raft.node import RaftNode
-from lxdnode.raft.storage import framing
 from lxdnode.raft.storage.framing import CorruptionError, NewerFormat
 
 logger = structlog.get_logger(__name__)
 
-TEST_OFF = "LXD_NODE_TEST_OFF"
-"""Environment variable that lists database safety checks to disable. For tests only (scripts/chaos --off)."""
 DRAIN_TIMEOUT = 5.0
 """Seconds that in-flight requests get to finish at shutdown."""
 RESERVE = 2 * 1024 * 1024
@@ -84,8 +81,6 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
     garbage_collector.tune_malloc()
     events = Events()
     logging.configure(level, logfile, events.logging)
-    RaftNode.disabled_checks = frozenset(filter(None, os.environ.get(TEST_OFF, "").split(",")))
-    framing.verify_checksums = "checksums" not in RaftNode.disabled_checks
     os.umask(0o022)  # The inherited umask may be 077, but container root must traverse some of our directories.
     with suppress(PermissionError):  # May be denied in a user namespace.
         os.setgroups([])  # Supplementary groups must not apply when we open files for containers.
@@ -232,7 +227,7 @@ class _Daemon:
             self._host_may_change.set()
             for resource in (parts.storage, parts.networks):
                 await resource.start()
-            nursery.start_soon(garbage_collector.collect)
+            garbage_collector.freeze_startup_objects()
             serve_guest = partial(devlxd.serve, parts.node, parts.images)
             await nursery.start(parts.containers.run, recorded, serve_guest)
             await parts.images.recover()

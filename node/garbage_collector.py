@@ -1,14 +1,10 @@
-"""Tune glibc's allocator to release freed memory, and Python's garbage collector to scan only new objects."""
+"""Tune glibc's allocator to release freed memory, and Python's garbage collector to skip long-lived objects."""
 
 import ctypes
 import gc
 
-import trio
-
-PERIOD = 10.0
-"""Seconds between garbage collections."""
-YOUNG, MIDDLE, NEVER = 5_000, 20, 2**30
-"""Thresholds for `gc.set_threshold`. The oldest generation is never collected automatically."""
+_GC_THRESHOLDS = (5_000, 20, 10)
+"""Arguments of `gc.set_threshold`. With the defaults, most collections find only the objects of current requests."""
 _MMAP_THRESHOLD, _TRIM_THRESHOLD = 2**20, 4 * 2**20
 """glibc's mmap threshold and trim threshold, in bytes."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
@@ -25,15 +21,12 @@ def tune_malloc() -> None:
     libc.mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD)
 
 
-async def collect() -> None:
-    """Periodically collect garbage among new objects and freeze the survivors, until cancelled.
+def freeze_startup_objects() -> None:
+    """Exempt the modules and services that exist after startup from garbage collection.
 
-    A full collection scans the whole database and blocks the event loop: 30 ms with 200 containers, and over a second
-    after ten minutes under load, which is enough to lose leadership. Frozen objects are never scanned again, so
-    long-lived objects such as connections must not leave reference cycles.
+    A full collection blocks the event loop, so it should scan only what was created later. Database records are not
+    tracked by the collector: with 40,000 of them, a full collection takes 6 ms.
     """
-    gc.set_threshold(YOUNG, MIDDLE, NEVER)
-    while True:
-        gc.collect()
-        gc.freeze()
-        await trio.sleep(PERIOD)
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_GC_THRESHOLDS)

@@ -1,5 +1,6 @@
 """The `daemon`, `waitready`, `shutdown` and `version` commands."""
 
+import gc
 import importlib.metadata
 import time
 from collections.abc import Callable
@@ -28,8 +29,11 @@ def daemon(directory: str | None, logfile: str | None, group: str | None, verbos
 
     SIGTERM and SIGINT stop the daemon and leave containers running. SIGPWR stops the containers first.
     """
-    # Imported lazily, to keep the other commands fast.
+    # Imported lazily, to keep the other commands fast. Collecting garbage meanwhile would cost time and free little.
+    gc.disable()
     from lxdnode.node.daemon import run
+
+    gc.enable()
 
     level = "debug" if debug else "info" if verbose else "warning"
     try:

@@ -48,7 +48,7 @@ class Member:
             await nursery.start(self._log.run)
             port = self._ports[self._number - 1]
             await nursery.start(trio.serve_tcp, self._accept, port)
-            nursery.start_soon(garbage_collector.collect)
+            garbage_collector.freeze_startup_objects()
             await self._obey()
             nursery.cancel_scope.cancel()
 

@@ -7,6 +7,7 @@ recover without manual repair.
 import argparse
 import os
 import shutil
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -21,6 +22,7 @@ from tests.harness.chaos.faults import Faults, Guest
 from tests.harness.chaos.preload_faults import PreloadFaults, build
 from tests.harness.chaos.workload import Client
 from tests.harness.crash.lossy_disk import LossyDisk
+from tests.harness.crash.points import ROOT
 from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
 from tests.harness.linearizability import Operation, violations
 from tests.harness.namespaces import HostError
@@ -103,7 +105,8 @@ class Chaos:
         """Restart the members with the selected safety mechanisms disabled."""
         for member in self._cluster.members:
             member.terminate()
-            member.extra["LXD_NODE_TEST_OFF"] = self._off
+            member.program = [sys.executable, "-m", "tests.harness.chaos.unsafe_daemon", self._off]
+            member.extra["PYTHONPATH"] = f"{ROOT}:{ROOT}/src"
             member.start()
         for member in self._cluster.members:
             member.wait_ready()

@@ -246,7 +246,7 @@ async def connect_silently(site: ApiMember) -> socket.socket:
 async def test_failed_handshakes_are_freed_without_gc(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         gc.collect()
-        gc.disable()  # Reference cycles would leak once the daemon has frozen its objects.
+        gc.disable()  # Memory must be freed without waiting for a collection.
         try:
             clients = [await connect_silently(site) for _ in range(50)]
             with trio.fail_after(10):

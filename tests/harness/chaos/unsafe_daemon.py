@@ -1,0 +1,15 @@
+"""The `lxd-node` command with database safety checks disabled, to prove that the fault tests notice their absence.
+
+Usage: `python -m tests.harness.chaos.unsafe_daemon CHECK[,CHECK...] daemon ...`
+"""
+
+import sys
+
+from lxdnode.node.cli import main
+from lxdnode.raft.node import RaftNode
+from lxdnode.raft.storage import framing
+
+if __name__ == "__main__":
+    RaftNode.disabled_checks = frozenset(sys.argv.pop(1).split(","))
+    framing.verify_checksums = "checksums" not in RaftNode.disabled_checks
+    main()
