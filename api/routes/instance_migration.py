@@ -147,7 +147,7 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
         wanted = migration_manager.with_local_pool(request.node.store.view(), wanted)
     own = request.services.containers
     # Dry run: LXD reports these errors in the response.
-    instance_db.reserve(Tx(request.node.log.state), new_id(), wanted, own.host, "")
+    instance_db.reserve(Tx(request.node.log.state), new_id(), wanted, own.lifecycle.host, "")
     receive, requestor = own.migrations.receive, request.caller.author
     reserved = trio.Event()
 

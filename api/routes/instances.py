@@ -31,7 +31,7 @@ from lxdnode.node.instances import creation, name_reservations, source, states, 
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.backups import importer
-from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
@@ -125,9 +125,11 @@ async def create_container(request: ApiRequest) -> Response:
     parts, requestor = request.services, request.caller.author
 
     async def create(operation: Operation) -> None:
-        id = await creation.create(parts.node, parts.containers, parts.downloads, wanted, origin, operation, requestor)
+        id = await creation.create(
+            parts.node, parts.containers.lifecycle, parts.downloads, wanted, origin, operation, requestor
+        )
         if body.start:
-            await parts.containers.start(id)
+            await parts.containers.lifecycle.start(id)
 
     return start_operation(request, "Creating container", wanted.name, create, *origin.resources, deferred_cancel=True)
 
@@ -151,7 +153,7 @@ async def _import(request: ApiRequest) -> Response:
 
     async def restore(operation: Operation) -> None:
         await importer.restore(
-            request.node, request.services.containers, tarball, operation.id, request.caller.author, options
+            request.node, request.services.containers.lifecycle, tarball, operation.id, request.caller.author, options
         )
 
     return start_operation(
@@ -230,7 +232,7 @@ def _kept_architecture(old: Expanded, body: ContainerPut) -> dict[str, str]:
 
 
 async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
-    await request.services.containers.update(
+    await request.services.containers.lifecycle.update(
         id, request.caller.author, lambda old: request.check_etag(_etag(old)), change
     )
 
@@ -264,7 +266,7 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
         request,
         "Renaming container",
         container.name,
-        lambda _op: request.services.containers.rename(container.id, body.name, request.caller.author),
+        lambda _op: request.services.containers.lifecycle.rename(container.id, body.name, request.caller.author),
     )
 
 
@@ -285,7 +287,7 @@ def _change_pool(request: ApiRequest, container: Expanded, body: ContainerPost) 
             await own.moves.change_pool(container.id, pool, operation.id, requestor, container_only=alone)
         point_of_no_return()
         if name != container.name:
-            await own.rename(container.id, name, requestor)
+            await own.lifecycle.rename(container.id, name, requestor)
 
     return start_operation(request, "Moving container", container.name, move, deferred_cancel=True)
 
@@ -349,7 +351,7 @@ async def delete_container(request: ApiRequest) -> Response:
         request,
         "Deleting container",
         container.name,
-        lambda _op: request.services.containers.delete(container.id, request.caller.author),
+        lambda _op: request.services.containers.lifecycle.delete(container.id, request.caller.author),
     )
 
 
@@ -363,7 +365,7 @@ async def show_state(request: ApiRequest) -> Response:
 @dataclass(frozen=True)
 class _Action:
     description: str
-    run: Callable[[ContainerManager, str, StatePut], Awaitable[None]]
+    run: Callable[[Lifecycle, str, StatePut], Awaitable[None]]
 
 
 _ACTIONS = {
@@ -396,7 +398,7 @@ async def change_state(request: ApiRequest) -> Response:
         request,
         action.description,
         container.name,
-        lambda _op: action.run(request.services.containers, container.id, body),
+        lambda _op: action.run(request.services.containers.lifecycle, container.id, body),
     )
 
 

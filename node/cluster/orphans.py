@@ -65,7 +65,7 @@ class Orphans:
     def __init__(self, node: Node, resources: ResourceManagers) -> None:
         self._node = node
         self._storage = resources.storage
-        self._containers = resources.containers
+        self._containers = resources.containers.lifecycle
 
     async def scan(self) -> list[OrphanResult]:
         """Return all orphaned volumes, each with the result that adopting it would have."""

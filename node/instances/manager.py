@@ -28,27 +28,28 @@ from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.tables import Tx, View
 
 
-class ContainerManager(Lifecycle):
+class ContainerManager:
     """Manager for the containers on this member.
 
-    Create, update, start and stop are inherited from `Lifecycle`. Snapshots, backups, moves and migrations are
-    attributes. Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    It constructs the services, such as `lifecycle`, `snapshots` and `moves`, and runs their crash recovery in order.
     """
 
     def __init__(
         self, node: Node, storage: Storage, networks: Networks, images: Images, driver: InstanceDriver
     ) -> None:
-        super().__init__(node, storage, networks, images, driver)
+        self._node = node
+        self.lifecycle = Lifecycle(node, storage, networks, images, driver)
+        self.runner = self.lifecycle.runner
         self._storage = storage
-        self.boot = Autostart(node, self)
-        self._changes = ContainerReconciler(node, storage, self)
-        self.profile_changes = ProfileChanges(node, self.runner, self.root_volumes)
-        self.snapshots = Snapshots(node, storage, self)
+        self.boot = Autostart(node, self.lifecycle)
+        self._changes = ContainerReconciler(node, storage, self.lifecycle)
+        self.profile_changes = ProfileChanges(node, self.runner, self.lifecycle.root_volumes)
+        self.snapshots = Snapshots(node, storage, self.lifecycle)
         self.scheduler = Scheduler(node, self.snapshots, self.runner.start_task)
         self.runner.before_start = self.scheduler.before_start
         self.backups = Backups(node, storage, self.runner)
-        self.moves = Moves(node, storage, self)
-        self.migrations = Migrations(node, storage, self)
+        self.moves = Moves(node, storage, self.lifecycle)
+        self.migrations = Migrations(node, storage, self.lifecycle)
 
     async def run(
         self,
@@ -94,16 +95,16 @@ class ContainerManager(Lifecycle):
             self.backups.recover,
             partial(self.moves.recover, nursery),
             self._recover_volumes,
-            self.renames.recover,
+            self.lifecycle.renames.recover,
         ):
             with log_recovery_errors():  # The intent records may be unreadable.
                 await finish()
 
     async def _recover_volumes(self) -> None:
-        for id in await self.root_volumes.recover():
+        for id in await self.lifecycle.root_volumes.recover():
             with log_recovery_errors(container=id):
                 found = expand(self._node.store.view(), id)
-                await self.delete_records(id)
+                await self.lifecycle.delete_records(id)
                 self.runner.maas.schedule_sync(found)
 
     def reconcilers(self) -> list[Reconciler]:
