@@ -17,7 +17,7 @@ import wsproto
 from quart.wrappers import Response
 from wsproto.events import AcceptConnection, CloseConnection, Ping, TextMessage
 
-from lxdnode.api import image_export
+from lxdnode.api import image_transfer
 from lxdnode.api.request import fields
 from lxdnode.api.server.listener import accept, unix_peer
 from lxdnode.drivers.config import is_false, is_true
@@ -201,7 +201,7 @@ class _Connection:
         if image is None or image.phase != "created" or not (image.public or image.cached):
             raise _HttpError(404, "not found")
         try:
-            return await image_export.send(fingerprint, await self._images.ensure_local(fingerprint), "")
+            return await image_transfer.send(fingerprint, await self._images.ensure_local(fingerprint), "")
         except NodeError as error:
             raise _HttpError(500, str(error)) from None
 

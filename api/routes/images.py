@@ -7,7 +7,7 @@ from datetime import datetime
 from msgspec import UNSET
 from quart.wrappers import Response
 
-from lxdnode.api import image_export, image_upload
+from lxdnode.api import image_transfer
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
@@ -87,7 +87,7 @@ async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Ope
     incoming = request.services.images.incoming(limit_size=token is not None)
     async with incoming.received():
         try:
-            wanted: UploadOptions | Invalid = await image_upload.receive(request, chunks, incoming)
+            wanted: UploadOptions | Invalid = await image_transfer.receive(request, chunks, incoming)
         except Invalid as error:
             wanted = error
     if token is not None and isinstance(wanted, UploadOptions):
@@ -299,7 +299,7 @@ async def export_image(request: ApiRequest) -> Response:
         if request.caller.member is None and (holder := request.services.images.best_source(fingerprint)) is not None:
             return forward(request, holder)
         raise NodeError("image not available on any online node")
-    return await image_export.send(fingerprint, files, request.headers.get("range", ""))
+    return await image_transfer.send(fingerprint, files, request.headers.get("range", ""))
 
 
 @blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", body=ImageExportPost)
@@ -364,7 +364,7 @@ async def send_part(request: ApiRequest) -> Response:
     path = None if files is None else {"metadata": files.image, "rootfs": files.rootfs}.get(request.arguments["part"])
     if path is None:
         raise NotFound
-    return await image_export.send_file(path, {})
+    return await image_transfer.send_file(path, {})
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:

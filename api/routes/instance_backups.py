@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from quart.wrappers import Response
 
-from lxdnode.api.image_export import send_file
+from lxdnode.api.image_transfer import send_file
 from lxdnode.api.instance_json import render_backup as show
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation, sync

@@ -13,7 +13,7 @@ from urllib.parse import quote
 import trio
 from quart.wrappers import Response
 
-from lxdnode.api.image_export import parse_range
+from lxdnode.api.image_transfer import parse_range
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import ApiBlueprint

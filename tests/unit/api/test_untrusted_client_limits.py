@@ -21,7 +21,7 @@ import trio.testing
 from quart.wrappers import Response
 from trio_websocket import wrap_client_stream
 
-from lxdnode.api import image_export, request, responses
+from lxdnode.api import image_transfer, request, responses
 from lxdnode.api.auth import RequestLimiter
 from lxdnode.api.filtering import parse
 from lxdnode.api.request import ApiRequest
@@ -367,7 +367,7 @@ async def test_unread_download_uses_little_memory(tmp_path: Path) -> None:
     os.truncate(image, 50 * 2**20)
 
     async def export(_call: ApiRequest) -> Response:
-        return await image_export.send_file(image, {})
+        return await image_transfer.send_file(image, {})
 
     async with single_member(tmp_path, routes_of(export=route("GET", "/export", allow_untrusted=True)(export))) as site:
         clients = [await site.connect_tls() for _ in range(count)]

@@ -1,6 +1,7 @@
-"""HTTP responses for image exports: a single file with Range support, or a split image as multipart."""
+"""Image uploads and exports over HTTP: a single file, with Range support for exports, or a split image as multipart."""
 
 import re
+import urllib.parse
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,10 +9,12 @@ from typing import Any
 
 from quart.wrappers import Response
 
+from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.node.images import multipart
-from lxdnode.node.images.files import ImageFiles
+from lxdnode.node.images.files import ImageFiles, IncomingImage
+from lxdnode.node.images.images import UploadOptions
 
 _RANGE = re.compile(r"bytes=(\d{0,30})-(\d{0,30})")
 
@@ -67,3 +70,25 @@ def _bounds(first: str, last: str, size: int) -> tuple[int, int]:
     if not first:
         return max(size - int(last), 0), size - 1
     return int(first), min(int(last), size - 1) if last else size - 1
+
+
+async def receive(request: ApiRequest, chunks: AsyncIterator[bytes], incoming: IncomingImage) -> UploadOptions:
+    """Stream an uploaded image into `incoming`, and return the image options from the request's headers.
+
+    Raises:
+        Invalid: A multipart body does not consist of `metadata` followed by `rootfs`.
+    """
+    kind = request.headers.get("content-type", "")
+    filename = await multipart.receive(kind, chunks, incoming.write)
+    return parse_upload_headers(request, request.headers.get("x-lxd-filename", "") if filename is None else filename)
+
+
+def parse_upload_headers(request: ApiRequest, filename: str) -> UploadOptions:
+    """Parse the X-LXD-* headers of an image upload. X-LXD-public may be `true`, as clients send it, or `1`."""
+    pairs = urllib.parse.parse_qsl(request.headers.get("x-lxd-properties", ""), keep_blank_values=True)
+    return UploadOptions(
+        filename=filename,
+        public=request.headers.get("x-lxd-public", "").lower() in ("1", "true"),
+        properties=dict(pairs),
+        expected=request.headers.get("x-lxd-fingerprint", ""),
+    )
