@@ -7,6 +7,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,8 @@ from lxdnode.drivers.linux import cgroup
 from tests.harness.daemons import Daemon
 from tests.harness.fork_server import ForkServers
 from tests.harness.namespaces import run
+from tests.harness.results import ResultRecorder
+from tests.harness.skips import StrictSkips
 
 IDS = "root:100000:1000000000\n"
 """The ID range that /etc/subuid and /etc/subgid grant to root during the tests.
@@ -25,6 +28,37 @@ _CLONE_NEWNS = 0x20000
 
 # scripts/environment installs CRIU next to Python. Find it even if pytest is run by its full path.
 os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+_TESTS = Path(__file__).parent
+_LONGEST_FIRST = ("integration/faults", "integration/cluster", "integration", "security", "compat", "drivers", "unit")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--strict-skips", action="store_true", help="fail tests whose skip this host does not explain")
+    parser.addoption("--results", type=Path, metavar="FILE", help="write the results for scripts/check to FILE")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Enable the harness's plugins, and leave the slow tests out of a plain `pytest tests/unit`."""
+    if config.option.strict_skips:
+        config.pluginmanager.register(StrictSkips())
+    if config.option.results:
+        config.pluginmanager.register(ResultRecorder(None if hasattr(config, "workerinput") else config.option.results))
+    if not config.option.markexpr and [Path(arg).resolve() for arg in config.args] == [_TESTS / "unit"]:
+        config.option.markexpr = "not slow"
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """In a parallel run, start the files that are likely to take longest first, so that the workers finish together."""
+
+    @cache
+    def rank(path: Path) -> tuple[int, int, Path]:
+        matches = (number for number, name in enumerate(_LONGEST_FIRST) if path.is_relative_to(_TESTS / name))
+        return next(matches, 0), -path.stat().st_size, path
+
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: rank(item.path))
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

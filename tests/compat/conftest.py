@@ -15,7 +15,7 @@ from tests.harness.lxd import InteropPair, find_lxd
 def neighbours(directory: Path) -> Iterator[InteropPair]:
     """Both servers on one switch, each with a pool and a root disk in the default profile."""
     if find_lxd() is None:
-        pytest.skip("no lxd on this host")
+        pytest.skip("LXD is not installed")
     made = InteropPair(directory, f"lx{os.getpid():x}", "10.97.0")
     try:
         yield made.start()

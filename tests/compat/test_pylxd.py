@@ -19,7 +19,6 @@ from tests.harness.daemons import PASSWORD, Daemon
 from tests.harness.inprocess_api import free_port
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::DeprecationWarning:pylxd"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning:ws4py"),
     # pylxd leaves exec sockets to the garbage collector; see the end of the exec test.

@@ -35,7 +35,7 @@ def test_kill_ignores_removed_cgroups() -> None:
 def test_process_missed_by_cgroup_kill_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     """On most kernels `cgroup.kill` misses a process whose main thread has exited. Here it misses all."""
     if (unified := detect().unified) is None:
-        pytest.skip("needs version 2 of control groups")
+        pytest.skip("this host has no cgroup v2 hierarchy")
     write = cgroup._write
     monkeypatch.setattr(cgroup, "_write", lambda path, value: path.name == "cgroup.kill" or write(path, value))
     with made(Layout({}, unified, frozenset())) as groups, subprocess.Popen(["sleep", "5"]) as process:

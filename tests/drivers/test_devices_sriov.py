@@ -21,7 +21,7 @@ from lxdnode.drivers.linux.process import Process
 CARDS = [path.parents[1] for path in Path("/sys/class/net").glob("*/device/sriov_totalvfs")]
 pytestmark = [
     pytest.mark.lab,
-    pytest.mark.skipif(not CARDS, reason="there is no network card with virtual functions"),
+    pytest.mark.skipif(not CARDS, reason="this host has no SR-IOV network card"),
 ]
 HWADDR = "00:16:3e:00:00:51"
 

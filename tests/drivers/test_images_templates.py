@@ -10,7 +10,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.metadata import Context, render_templates
 from lxdnode.drivers.linux.files import Root
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners are root's to set")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 CONTEXT = Context(
     container={"name": "c1", "architecture": "x86_64", "privileged": "false", "ephemeral": "false"},
     config={"user.data": "value\n", "user.words": "<a & b>"},

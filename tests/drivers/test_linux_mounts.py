@@ -12,7 +12,7 @@ from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.lxc.mounts import bind_on_host
 from tests.harness.namespaces import run
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounts are root's")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.fixture

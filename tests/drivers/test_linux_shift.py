@@ -15,7 +15,7 @@ from lxdnode.drivers.linux.idmap_shift import shift
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners are root's to change")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ def group() -> Iterator[Path]:
     made.rmdir()
 
 
-@pytest.mark.skipif(UNIFIED is None, reason="this host has no control groups of version 2")
+@pytest.mark.skipif(UNIFIED is None, reason="this host has no cgroup v2 hierarchy")
 def test_only_allowed_devices_can_be_used(group: Path, tmp_path: Path) -> None:
     def can(line: str) -> bool:
         words = ("sh", "-c", f"echo $$ > {group}/cgroup.procs && {line}")

@@ -198,7 +198,7 @@ echo $! >/mnt/x/cgroup.procs && echo FROZEN >/mnt/x/freezer.state
 async def test_init_stuck_in_exit_is_not_given_host_cgroups(runtime: RuntimeHost) -> None:
     """/proc reports the host's cgroups for such an init, and a forced stop would kill every process in them."""
     if runtime.containers.layout.version("freezer") != 1:
-        pytest.skip("needs version 1 of control groups")
+        pytest.skip("this host has no cgroup v1 hierarchy")
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     assert await runtime.run("c1", "sh", "-c", _FREEZE_ONE) == (0, "")
@@ -329,7 +329,7 @@ async def test_config_value_with_newline_is_rejected(runtime: RuntimeHost) -> No
 
 async def test_limits_apply_from_start(runtime: RuntimeHost) -> None:
     if runtime.containers.layout.version("pids") is None:
-        pytest.skip("this kernel has no pids controller")
+        pytest.skip("this host has no pids cgroup controller")
     running = await runtime.start(runtime.configure(limits=(Setting("pids", "pids.max", "50"),)))
     assert running.groups.read("pids", "pids.max") == "50"
     running.groups.write([Setting("pids", "pids.max", "60")])

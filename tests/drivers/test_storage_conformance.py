@@ -43,7 +43,7 @@ def ceph_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ceph.Ceph
 @pytest.fixture(params=["dir", "dir elsewhere", "btrfs", "btrfs elsewhere", "btrfs on a device", *LAB])
 async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Driver]:
     if os.getuid() != 0:
-        pytest.skip("pools are made by root")
+        pytest.skip("needs root")
     driver, _, where = request.param.partition(" ")
     if driver == "lvm":
         require_thin_pools()
@@ -172,7 +172,7 @@ async def test_container_volume_is_created_from_image(pool: Driver) -> None:
 
 async def test_containers_are_cloned_from_image_volume(pool: Driver) -> None:
     if not pool.capabilities.optimized_images:
-        pytest.skip(f"{pool.name} unpacks an image each time")
+        pytest.skip(f"not applicable: the {pool.name} driver has no image volumes")
     image = Volume(Kind.IMAGE, "f" * 64)
     path = await pool.create_volume(image, image=ImageContent(image.name, create_sample_tree))
     for volume in (C1, C2):
@@ -291,7 +291,7 @@ async def test_pool_resources_are_reported(pool: Driver) -> None:
 
 async def test_loop_backed_pool_can_grow(pool: Driver, tmp_path: Path) -> None:
     if "size" not in pool.config:
-        pytest.skip("it lies in no file of its own")
+        pytest.skip("not applicable: the pool is not loop-backed")
     path = await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     before = await pool.resources()
     await type(pool)(tmp_path / "state", "p1", pool.config | {"size": str(3 * before.total)}).grow()

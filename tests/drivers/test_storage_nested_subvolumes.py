@@ -149,7 +149,7 @@ async def test_qgroup_is_removed_after_its_volume(pool: Btrfs) -> None:
     await trio.run_process(["btrfs", "-q", "subvolume", "sync", "-s", "1", pool.mount_point])
     subvolumes.sync(pool.mount_point)
     if own.exists():
-        pytest.skip("this kernel keeps the qgroups of subvolumes that are gone")
+        pytest.skip("this kernel keeps the qgroups of deleted subvolumes")
     quotas.delete_stale_qgroups(pool.mount_point)
     assert [one.name for one in groups.glob("1_*")] == ["1_100"]
 

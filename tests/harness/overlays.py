@@ -23,7 +23,7 @@ def overlay(folder: Path) -> Iterator[Path]:
     options = f"lowerdir={parts[0]},upperdir={parts[1]},workdir={parts[2]}"
     done = subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, parts[3]], capture_output=True)
     if done.returncode:
-        pytest.skip(f"no overlay here: {done.stderr.decode().strip()}")
+        pytest.skip(f"this kernel cannot mount an overlay here: {done.stderr.decode().strip()}")
     try:
         yield parts[3]
     finally:

@@ -1,5 +1,6 @@
 """Fixtures for the security tests, which attack a real server by container, image, backup or connection."""
 
+import fcntl
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -34,7 +35,9 @@ def guest(server: Daemon, fingerprint: str) -> Iterator[Guest]:
 def fuse() -> Iterator[None]:
     """Make /dev/fuse accessible to all users, as it is on Debian."""
     device = Path("/dev/fuse")
-    mode = device.stat().st_mode
-    device.chmod(0o666)
-    yield
-    device.chmod(mode & 0o777)
+    with open("/run/lxd-node-tests-fuse.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Otherwise another worker could restore the mode during this test.
+        mode = device.stat().st_mode
+        device.chmod(0o666)
+        yield
+        device.chmod(mode & 0o777)

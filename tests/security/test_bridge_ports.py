@@ -28,6 +28,8 @@ from tests.harness.daemons import ApiError, within
 from tests.harness.namespaces import run
 from tests.harness.workloads.criu_counter import requires_criu
 
+pytestmark = pytest.mark.slow
+
 _STARTS = ("from the start", "after a reboot", pytest.param("after a stateful stop", marks=requires_criu))
 _RENAME = """\
 import socket, struct

@@ -8,6 +8,8 @@ from lxdnode.drivers.linux.cgroup import detect
 from tests.harness.attacks.guest import Guest
 from tests.harness.cgroups import limits_of
 
+pytestmark = pytest.mark.slow
+
 _MOVE = """\
 mount -t {kind} none /mnt && mkdir /mnt/lxd-node.payload.other.12345678 &&
 echo 1 >/mnt/lxd-node.payload.other.12345678/cgroup.procs

@@ -14,6 +14,8 @@ from tests.harness.console_client import Client
 from tests.harness.daemons import within
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def monitor(guest: Guest) -> int:

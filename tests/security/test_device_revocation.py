@@ -45,7 +45,7 @@ def test_unplugged_device_is_denied_despite_failed_limit_update(guest: Guest, pr
     fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
     assert guest.run(f"{fill} && : </dev/stick") == (0, "")
     if not guest.server.lxc("profile", "set", profile, "limits.memory", "32MB", check=False).returncode:
-        pytest.skip("this kernel takes a limit below what is in use")
+        pytest.skip("this kernel accepts a memory limit below the current usage")
     node.unlink()
     within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
 

@@ -16,6 +16,8 @@ from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 def test_unconfigured_device_node_cannot_be_opened(guest: Guest) -> None:
     disk = next(path for path in Path("/dev").iterdir() if path.is_block_device())

@@ -19,6 +19,8 @@ from tests.harness.cgroups import cgroups_of, dentry_evictor
 from tests.harness.daemons import ApiError, Daemon, UnixConnection, within
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 def test_exec_helper_cannot_be_ptraced_before_execve(guest: Guest) -> None:
     """Before execve, the helper is in the container but still holds host descriptors and memory."""

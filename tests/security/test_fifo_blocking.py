@@ -18,6 +18,8 @@ from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import Daemon, within
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def slow(server: Daemon) -> Iterator[None]:

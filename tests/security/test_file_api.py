@@ -15,6 +15,8 @@ import pytest
 from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError
 
+pytestmark = pytest.mark.slow
+
 FOLDER, DEVICE = Path("/sys/kernel"), Path("/dev/full")
 """Paths that all containers share with the host and whose owner is safe to change."""
 _LINKS = 40
@@ -179,7 +181,7 @@ def watched(file: Path, event: int) -> Iterator[int]:
     libc = ctypes.CDLL(None)
     with open(libc.fanotify_init(_FAN_CLASS_CONTENT, os.O_RDONLY), "rb") as watch:
         if libc.fanotify_mark(watch.fileno(), _FAN_MARK_ADD, ctypes.c_uint64(event), -1, bytes(file)):
-            pytest.skip("this kernel lets nobody hold up the opening of a file")
+            pytest.skip("this kernel cannot block the opening of a file")
         yield watch.fileno()
 
 

@@ -7,6 +7,8 @@ import pytest
 from tests.harness.attacks.guest import Guest, inside
 from tests.harness.namespaces import run
 
+pytestmark = pytest.mark.slow
+
 _ADVERTISE = """\
 import socket, sys
 sender = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)

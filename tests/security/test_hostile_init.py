@@ -17,6 +17,8 @@ from tests.harness.attacks.guest import Guest, Outside, restart_daemon, start
 from tests.harness.daemons import within
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def init(guest: Guest) -> int:
@@ -92,7 +94,7 @@ def with_twin(guest: Guest, init: int) -> int:
         if done.exists():
             return init
         init = within(10, "it starts again", lambda: start(guest))
-    pytest.skip("init has lost each race: it needs two processors")
+    pytest.skip("the attack lost every race: it needs two idle CPUs")
 
 
 def test_sibling_process_is_not_mistaken_for_init(guest: Guest, init: int, outside: Outside) -> None:

@@ -10,6 +10,8 @@ import pytest
 
 from tests.harness.namespaces import run
 
+pytestmark = pytest.mark.slow
+
 _BEGIN = """\
 import os, subprocess, sys
 from pathlib import Path

@@ -21,6 +21,8 @@ from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import LXD_NODE, Daemon, within
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def odd_mount(guest: Guest) -> Iterator[None]:

@@ -6,9 +6,13 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+import pytest
+
 from tests.harness.attacks.guest import Guest, inside
 from tests.harness.daemons import ApiError
 from tests.harness.namespaces import run
+
+pytestmark = pytest.mark.slow
 
 _FORGE = """\
 import contextlib, socket, sys

@@ -22,7 +22,7 @@ from tests.harness.namespaces import run
 from tests.harness.openvswitch import OpenVSwitch
 from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.lab, pytest.mark.slow]
 _CONFIG = {"bridge.driver": "openvswitch", "ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}
 
 

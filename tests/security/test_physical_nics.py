@@ -15,6 +15,8 @@ from tests.harness.daemons import ApiError, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 NIC = {"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"}
 _SPOIL = "ip link set phys0 arp off promisc on allmulticast on multicast off group 7 alias evil txqueuelen 1 mtu 1300"
 

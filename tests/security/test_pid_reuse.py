@@ -20,6 +20,8 @@ from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount, mount_namespace
 from tests.harness.daemons import within
 
+pytestmark = pytest.mark.slow
+
 _SUCCESSOR = """
 import ctypes, os, signal, sys
 pid = ctypes.c_int(int(sys.argv[1]))

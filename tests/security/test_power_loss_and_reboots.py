@@ -7,6 +7,8 @@ import pytest
 from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import within
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("note", ["plugged", "proxy.web.pid"])
 def test_empty_state_file_does_not_prevent_daemon_startup(guest: Guest, note: str) -> None:

@@ -86,7 +86,7 @@ def test_proxy_is_removed_even_if_limit_update_fails(guest: Guest, profile: str)
     fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
     assert guest.run(f"{fill} && {LISTENS}") == (0, "")
     if not guest.server.lxc("profile", "set", profile, "limits.memory", "32MB", check=False).returncode:
-        pytest.skip("this kernel takes a limit below what is in use")
+        pytest.skip("this kernel accepts a memory limit below the current usage")
     assert guest.server.lxc("profile", "device", "remove", profile, "door", check=False).returncode
     assert guest.run(LISTENS) == (1, "")
 

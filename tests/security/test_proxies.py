@@ -21,6 +21,8 @@ from tests.harness.daemons import ApiError, within
 from tests.harness.echo import serve, talk
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 EVIL = "import os; open('/loaded', 'w').write(str(os.getuid()))\n"
 
 

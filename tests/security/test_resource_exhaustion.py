@@ -12,6 +12,8 @@ from tests.harness import devlxd_client as inside
 from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import Daemon
 
+pytestmark = pytest.mark.slow
+
 SIZE = 50 << 20
 LISTENER = """
 import socket, sys, time

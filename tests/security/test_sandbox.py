@@ -9,6 +9,8 @@ import pytest
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 
+pytestmark = pytest.mark.slow
+
 _WAYS = {
     # A writable copy of /proc would allow setting the host's core_pattern.
     "open_tree_attr": 'libc.syscall(467, -100, b"/proc", 1, (ctypes.c_uint64 * 4)(0, 1, 0, 0), 32)',

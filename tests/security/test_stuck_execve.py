@@ -17,6 +17,8 @@ from tests import harness
 from tests.harness.attacks.guest import Guest, restart_daemon, start
 from tests.harness.daemons import within
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def init(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> int:

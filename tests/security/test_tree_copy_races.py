@@ -16,6 +16,8 @@ from lxdnode.drivers.images.pack import pack
 from lxdnode.drivers.storage import archive, fsutil, tar_transfer
 from tests.harness.attacks.guest import Outside
 
+pytestmark = pytest.mark.slow
+
 _FILES = 400
 _SWAP = """\
 import ctypes, os, sys

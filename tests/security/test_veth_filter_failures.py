@@ -11,6 +11,8 @@ from tests.harness.container_leaks import create, is_clean
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
+pytestmark = pytest.mark.slow
+
 _NIC = {"type": "nic", "name": "eth1", "nictype": "bridged", "parent": "lxdbr0", "host_name": "vethkilled"}
 _PROGRAM = """\
 import os, runpy, socket

@@ -25,10 +25,10 @@ def without_criu() -> dict[str, str]:
 
 
 HAS_CRIU = can_checkpoint()
-requires_criu = pytest.mark.skipif(not HAS_CRIU, reason="`criu check` finds no CRIU that works here")
+requires_criu = pytest.mark.skipif(not HAS_CRIU, reason="CRIU is missing or fails `criu check`")
 requires_dirty_tracking = pytest.mark.skipif(
     not HAS_CRIU or not can_checkpoint("--feature", "mem_dirty_track"),
-    reason="the kernel does not tell what memory changed",
+    reason="this kernel has no dirty memory tracking for CRIU",
 )
 _INIT = b"""#!/bin/sh
 ip link set lo up

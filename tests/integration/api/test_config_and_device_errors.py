@@ -14,8 +14,6 @@ from tests.harness.error_cases import OPERATION as OP
 from tests.harness.error_cases import ErrorCase, error_cases
 from tests.harness.servers import PREFIX
 
-pytestmark = pytest.mark.slow
-
 OFF = f"{C}/off"
 ROOT = {"type": "disk", "path": "/", "pool": "default"}
 BOOLEANS = (

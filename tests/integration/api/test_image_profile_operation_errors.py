@@ -14,8 +14,6 @@ from tests.harness.error_cases import CONTAINERS as C
 from tests.harness.error_cases import OPERATION as OP
 from tests.harness.error_cases import ErrorCase, error_cases
 
-pytestmark = pytest.mark.slow
-
 I, A, P, O = "/1.0/images", "/1.0/images/aliases", "/1.0/profiles", "/1.0/operations"  # noqa: E741
 NOBODY = "0" * 64
 UPGRADE = {

@@ -12,8 +12,6 @@ from tests.harness.error_cases import CONTAINERS as C
 from tests.harness.error_cases import OPERATION as OP
 from tests.harness.error_cases import ErrorCase, error_cases
 
-pytestmark = pytest.mark.slow
-
 NONE = {"type": "none"}
 OCTETS = {"Content-Type": "application/octet-stream"}
 ROOT = {"type": "disk", "path": "/", "pool": "default"}

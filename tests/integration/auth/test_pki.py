@@ -13,8 +13,6 @@ from tests.harness.daemons import PASSWORD, Cluster, Daemon
 from tests.harness.servers import PREFIX
 from tests.harness.tls_clients import curl
 
-pytestmark = pytest.mark.slow
-
 
 def install_pair(folder: Path, who: str, pair: KeyPair, signer: KeyPair) -> None:
     """Install a key pair and the CA certificate for a client or a server."""

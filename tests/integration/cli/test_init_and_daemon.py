@@ -27,7 +27,6 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
     return member.command(*argv, stdin=stdin.encode()).stdout.decode()
 
 
-@pytest.mark.slow
 def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
     answers = ["y", "alpha", first.address, "n", PASSWORD, PASSWORD]
@@ -120,7 +119,6 @@ def test_signal_stops_daemon_and_leaves_containers_running(
     assert not Path(f"/proc/{pid}").exists()
 
 
-@pytest.mark.slow
 def test_commands_have_help(servers: Cluster) -> None:
     for words in ([], ["daemon"], ["init"], ["cluster"], ["cluster", "join"], ["shutdown"], ["completion"]):
         assert out(servers[1], *words, "--help").startswith("Usage: lxd-node")

@@ -12,7 +12,6 @@ from tests.harness.daemons import PASSWORD, Cluster, Daemon
 from tests.harness.namespaces import run
 from tests.harness.servers import PREFIX
 
-pytestmark = pytest.mark.slow
 BTRFS = "--storage-backend=btrfs"
 
 

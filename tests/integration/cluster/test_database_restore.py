@@ -12,8 +12,6 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
-pytestmark = pytest.mark.slow
-
 _WAITING = """
 import os, trio
 from lxdnode.drivers.storage.registry import find

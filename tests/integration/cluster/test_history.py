@@ -16,8 +16,6 @@ from trio_websocket import wrap_client_stream
 from lxdnode.node.tls.keypair import generate
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
 
-pytestmark = pytest.mark.slow
-
 
 def history(member: Daemon, *options: str) -> list[dict[str, Any]]:
     """Return the rows of `lxd-node history` on a member."""

@@ -76,7 +76,6 @@ def test_running_container_is_copied_locally_and_to_another_member(cluster: Clus
         cluster[1].post("/1.0/containers?target=m3", {"name": far, "source": asked})
 
 
-@pytest.mark.slow
 def test_forwarding_large_file_uses_little_memory_and_cpu(cluster: Cluster, names: list[str]) -> None:
     relay, url, size = cluster[2], f"/1.0/containers/{names[0]}/files?path=/big", 192 << 20
     cluster[1].post("/1.0/containers?target=m1", {"name": names[0], "source": {"type": "none"}})
@@ -140,7 +139,6 @@ def test_container_name_is_unique_across_cluster(cluster: Cluster, names: list[s
         cluster[2].post("/1.0/containers?target=m2", body)
 
 
-@pytest.mark.slow
 @pytest.mark.cgroup("pids")
 def test_profile_change_applies_on_another_member(cluster: Cluster, names: list[str]) -> None:
     cluster[1].post("/1.0/profiles", {"name": "limited"})
@@ -159,7 +157,6 @@ def _processes(name: str) -> set[str]:
     return {path.read_text().strip() for path in groups}
 
 
-@pytest.mark.slow
 def test_container_survives_crash_of_its_member_daemon(cluster: Cluster, names: list[str]) -> None:
     cluster[1].post("/1.0/containers?target=m3", {"name": names[0], "source": {"type": "image", "alias": "bb"}})
     cluster[1].put(f"/1.0/containers/{names[0]}/state", {"action": "start"})

@@ -2,7 +2,11 @@
 
 from itertools import cycle
 
+import pytest
+
 from tests.harness.daemons import Cluster
+
+pytestmark = pytest.mark.slow
 
 
 def test_write_is_immediately_visible_to_writes_on_other_members(cluster: Cluster) -> None:

@@ -11,6 +11,8 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.servers import BRIDGE, POOL, PREFIX
 
+pytestmark = pytest.mark.slow
+
 _HASTY = """
 from lxdnode.node import cli
 from lxdnode.node.cluster_resources import reconciler
@@ -41,7 +43,6 @@ def test_pool_that_fails_late_is_not_reported_as_created(directory: Path) -> Non
         server.stop()
 
 
-@pytest.mark.slow
 def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory: Path) -> None:
     cluster = Cluster(directory / "cut", 3, PREFIX + "d")
     _fail_late(directory, *cluster.members)
@@ -108,7 +109,6 @@ cli.main()
 """
 
 
-@pytest.mark.slow
 def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
     """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"

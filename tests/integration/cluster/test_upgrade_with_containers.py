@@ -31,7 +31,7 @@ def old_cluster(directory: Path) -> Iterator[Cluster]:
     try:
         source = versions.release(directory / "source", BEFORE_MODULE_RENAMES)
     except versions.NotInThisClone as error:
-        pytest.skip(str(error))
+        pytest.skip(f"this clone lacks the history: {error}")
     cluster = Cluster(directory / "u", 3, f"lxdu{os.getpid() % 1000}", "10.101.2")
     first, *others = cluster.members
     for member in cluster.members:

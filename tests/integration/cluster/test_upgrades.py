@@ -30,7 +30,7 @@ def released(directory: Path) -> Path:
     try:
         return versions.release(directory / "released")
     except versions.NotInThisClone as error:
-        pytest.skip(str(error))
+        pytest.skip(f"this clone lacks the history: {error}")
 
 
 @pytest.fixture(scope="module")

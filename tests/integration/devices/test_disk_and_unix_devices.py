@@ -13,8 +13,6 @@ from tests.harness.cgroups import cgroups_of, limits_of
 from tests.harness.containers import ContainerFactory, RunningContainer
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def shared(cluster: Cluster) -> Iterator[Path]:

@@ -14,8 +14,6 @@ from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.slow
-
 _NIC = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from tests.harness.daemons import ApiError, Daemon
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.stand_in("nvidia-container-cli")
+
 
 _HOOK = Path("/usr/share/lxc/hooks/nvidia")
 _TOOL = """#!/bin/sh

@@ -13,8 +13,6 @@ from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.echo import serve, talk
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.slow
-
 
 class Box:
     """A running container on m1. `inside` and `outside` enter its and its host's network namespace."""

@@ -11,6 +11,8 @@ from tests.harness.daemons import LXD_NODE, ApiError, Cluster, Daemon
 from tests.harness.namespaces import run
 from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
+pytestmark = pytest.mark.stand_in("SR-IOV and InfiniBand cards")
+
 ETHERNET = {"type": "nic", "nictype": "sriov", "parent": "card0", "name": "eth1"}
 INFINIBAND = {"type": "infiniband", "nictype": "physical", "parent": "ib0"}
 NODES = {"uverbs0": 192, "umad0": 0, "issm0": 64, "umad1": 1, "issm1": 65, "uverbs7": 199, "umad7": 7, "issm7": 71}

@@ -15,10 +15,10 @@ from tests.harness.requirements import has_module
 CARDS = sorted(Path("/sys/bus/pci/devices").glob("*/drm/card*"))
 
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
-usb = pytest.mark.skipif(not has_module("dummy_hcd"), reason="this kernel has no dummy_hcd, which is a USB bus")
+pytestmark = pytest.mark.lab
+usb = pytest.mark.skipif(not has_module("dummy_hcd"), reason="this kernel has no dummy_hcd (virtual USB bus)")
 vlan = pytest.mark.skipif(not has_module("8021q"), reason="this kernel has no VLANs")
-gpu = pytest.mark.skipif(not CARDS, reason="there is no graphics card")
+gpu = pytest.mark.skipif(not CARDS, reason="this host has no graphics card")
 VENDOR, PRODUCT = "1a2b", "3c4d"
 
 

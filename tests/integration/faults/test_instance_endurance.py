@@ -38,7 +38,6 @@ def device_box(server: Daemon, fingerprint: str) -> Iterator[str]:
     assert host_resources(server, "killed-one") == set()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["start", "stop"])
 def test_crash_during_start_or_stop_leaves_consistent_state(server: Daemon, device_box: str, action: str) -> None:
     url = f"/1.0/containers/{device_box}"
@@ -71,7 +70,6 @@ def settled(server: Daemon, url: str) -> str:
     return found
 
 
-@pytest.mark.slow
 def test_many_containers_start_concurrently(server: Daemon, fingerprint: str) -> None:
     names = [f"many-{number}" for number in range(32)]
     try:
@@ -94,7 +92,6 @@ def test_many_containers_start_concurrently(server: Daemon, fingerprint: str) ->
             server.delete(f"/1.0/containers/{name}")
 
 
-@pytest.mark.slow
 def test_exec_streams_one_gibibyte_with_bounded_memory(server: Daemon, fingerprint: str) -> None:
     create(server, "pipe", fingerprint)
     server.put("/1.0/containers/pipe/state", {"action": "start"})
@@ -141,7 +138,6 @@ def resident(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-@pytest.mark.slow
 def test_repeated_container_lifecycle_leaks_no_descriptors(server: Daemon, fingerprint: str) -> None:
     pid = server.get("/1.0")["environment"]["server_pid"]
 

@@ -18,6 +18,8 @@ from lxdnode.raft.storage.disk import Directory
 from lxdnode.raft.storage.log import Identity
 from tests.harness.raft.transactions import member_put, transaction
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 MEMBERS = (1, 2, 3)
 

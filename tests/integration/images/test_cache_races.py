@@ -12,6 +12,8 @@ from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.images import CONTAINERS, IMAGES, unique_image
 from tests.harness.servers import POOL, PREFIX, PROFILE
 
+pytestmark = pytest.mark.slow
+
 _WAITING = """
 import os, trio
 from lxdnode.node import cli

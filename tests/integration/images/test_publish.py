@@ -10,8 +10,6 @@ import pytest
 
 from tests.harness.daemons import ApiError, Daemon
 
-pytestmark = pytest.mark.slow
-
 IMAGES = "/1.0/images"
 
 

@@ -20,8 +20,6 @@ from tests.harness.images import (
 from tests.harness.namespaces import run
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE, host_of
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def servers(directory: Path) -> Cluster:

@@ -18,8 +18,6 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.tls_clients import untrusted_request
 
-pytestmark = pytest.mark.slow
-
 MULTIPART = {"Content-Type": "multipart/form-data; boundary=XX"}
 
 

@@ -12,11 +12,7 @@ from lxdnode.drivers import sandbox
 from lxdnode.drivers.linux import apparmor
 from tests.harness.daemons import ApiError, Daemon, within
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.slow,
-    pytest.mark.skipif(apparmor.detect() is None, reason="this kernel has no AppArmor"),
-]
+pytestmark = [pytest.mark.lab, pytest.mark.skipif(apparmor.detect() is None, reason="this kernel has no AppArmor")]
 PROFILES = Path("/sys/kernel/security/apparmor/profiles")
 
 

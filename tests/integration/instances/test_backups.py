@@ -12,8 +12,6 @@ import yaml
 from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 
-pytestmark = pytest.mark.slow
-
 DESCRIPTION = "container: {name: x, profiles: [default]}"
 HEADERS = {"Content-Type": "application/octet-stream"}
 

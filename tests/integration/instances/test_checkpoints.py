@@ -11,8 +11,10 @@ from tests.harness.cgroups import limits_of
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.workloads.criu_counter import HAS_CRIU, Counter, requires_criu
 
-pytestmark = pytest.mark.slow
-cannot = pytest.mark.skipif(HAS_CRIU or not checkpoint.is_installed(), reason="CRIU is missing, or works")
+cannot = pytest.mark.skipif(
+    HAS_CRIU or not checkpoint.is_installed(),
+    reason="not applicable: needs a CRIU that is installed but fails `criu check`",
+)
 
 
 @pytest.fixture(params=["unprivileged", "privileged"])

@@ -11,8 +11,6 @@ from lxdnode.drivers.linux.cgroup import detect
 from tests.harness.cgroups import limits_of
 from tests.harness.daemons import ApiError, Cluster, Daemon
 
-pytestmark = pytest.mark.slow
-
 
 class Box:
     """A container on the first member, managed through the second."""
@@ -240,7 +238,7 @@ def test_live_limits_match_limits_at_start_and_can_be_unset(boxes: Any, enforce:
 
 def test_memory_limit_below_usage_is_rejected(boxes: Any) -> None:
     if detect().version("memory") != 1:
-        pytest.skip("version 2 takes any limit, and ends processes")
+        pytest.skip("not applicable: cgroup v2 accepts a memory limit below the current usage")
     box = boxes()
     box.run("sh", "-c", "mount -t tmpfs none /mnt && dd if=/dev/zero of=/mnt/file bs=1M count=40")
     words = r"Failed to set memory.limit_in_bytes to \d+: current usage is higher. Set a higher limit or stop"
@@ -251,7 +249,7 @@ def test_memory_limit_below_usage_is_rejected(boxes: Any) -> None:
 @pytest.mark.cgroup("cpuset")
 def test_cpus_are_rebalanced_when_containers_change(boxes: Any) -> None:
     if len(os.sched_getaffinity(0)) < 2:
-        pytest.skip("one processor is not shared out")
+        pytest.skip("needs at least two CPUs")
     first, second = boxes(config={"limits.cpu": "1"}), boxes(config={"limits.cpu": "1"})
 
     def cpus(box: Any) -> str:

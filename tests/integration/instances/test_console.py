@@ -8,8 +8,6 @@ import pytest
 from tests.harness.console_client import Client
 from tests.harness.daemons import ApiError, Cluster, within
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def container(cluster: Cluster, image: bytes) -> Iterator[str]:

@@ -273,7 +273,6 @@ def test_removing_certificate_revokes_its_operation_secrets(server: Daemon, cont
         server.call("GET", path, headers=wanted | {"Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ=="})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "goodbye", "status"),
     [
@@ -301,7 +300,6 @@ def test_command_survives_clean_close_but_not_dropped_connection(
     assert command.wait() == status
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("names", [("0",), ("0", "control")])
 @pytest.mark.parametrize("says_goodbye", [True, False])
 def test_interactive_command_is_killed_when_terminal_disconnects(
@@ -318,7 +316,6 @@ def test_interactive_command_is_killed_when_terminal_disconnects(
     assert command.wait() == 137
 
 
-@pytest.mark.slow
 @pytest.mark.cgroup("pids")
 def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     assert server.process is not None

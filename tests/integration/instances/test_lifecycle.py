@@ -263,7 +263,6 @@ def test_uid_map_follows_security_config(server: Daemon, name: str, config: dict
     assert run(server, name, "sh", "-c", "echo x > /root/new && chown 1000 /root/new") == 0
 
 
-@pytest.mark.slow
 def test_container_survives_daemon_restart(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
@@ -282,7 +281,6 @@ def test_container_survives_daemon_restart(server: Daemon, name: str) -> None:
     within(10, "started again", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, pid))
 
 
-@pytest.mark.slow
 def test_container_process_cannot_impersonate_lxc_monitor(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
@@ -302,7 +300,6 @@ def test_container_process_cannot_impersonate_lxc_monitor(server: Daemon, name: 
     server.delete(f"/1.0/containers/{name}-2")
 
 
-@pytest.mark.slow
 def test_non_utf8_names_are_tolerated(server: Daemon, name: str) -> None:
     """A container can use arbitrary bytes in the names of processes, interfaces and files."""
     create(server, name)

@@ -7,8 +7,6 @@ import pytest
 
 from tests.harness.daemons import ApiError, Daemon
 
-pytestmark = pytest.mark.slow
-
 VOLUMES = "/1.0/storage-pools/default/volumes/container"
 
 

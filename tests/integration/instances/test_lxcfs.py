@@ -10,8 +10,6 @@ import pytest
 from tests.harness import lxcfs
 from tests.harness.daemons import Daemon, within
 
-pytestmark = pytest.mark.slow
-
 LIMIT = 512_000_000 // 1024
 """The memory limit in kB, as in /proc/meminfo."""
 

@@ -9,8 +9,6 @@ import pytest
 from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def image_named_bb(server: Daemon, image: bytes) -> str:

@@ -15,8 +15,6 @@ from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.slow
-
 URL = "/1.0/instances/c1"
 _I386_SIGPROCMASK = r"""
 void _start(void) {
@@ -70,14 +68,14 @@ def test_calls_outside_the_allow_list_fail(container: Daemon) -> None:
     assert output(container, "ls", "/root") == "file"
 
 
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="The test program uses the i386 ABI")
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="not applicable: the test program needs x86_64")
 def test_deny_compat_blocks_the_32_bit_abi(container: Daemon, tmp_path: Path) -> None:
     (tmp_path / "compat.c").write_text(_I386_SIGPROCMASK)
     run("gcc", "-static", "-nostdlib", "-o", str(tmp_path / "compat"), str(tmp_path / "compat.c"))
     container.lxc("file", "push", "--mode=755", str(tmp_path / "compat"), "c1/root/compat")
     restart_with(container, {})
     if status(container, "/root/compat") != 0:
-        pytest.skip("The kernel has no i386 emulation")
+        pytest.skip("this kernel has no i386 emulation")
     restart_with(container, {"security.syscalls.deny_compat": "true"})
     assert status(container, "/root/compat") == 38
 

@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.lab,
     pytest.mark.slow,
     pytest.mark.skipif(apparmor.detect() is None, reason="this kernel has no AppArmor"),
-    pytest.mark.skipif(cgroup.detect().version("memory") != 2, reason="needs the controllers of cgroup v2"),
+    pytest.mark.skipif(cgroup.detect().version("memory") != 2, reason="this host has no cgroup v2 controllers"),
 ]
 CONFIG = {
     "limits.cpu": "1",

@@ -13,6 +13,8 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.servers import POOL, PREFIX, PROFILE
 
+pytestmark = pytest.mark.slow
+
 _REFUSING = """
 import trio
 from lxdnode.drivers.errors import DriverError

@@ -19,8 +19,6 @@ from tests.harness.servers import pair
 
 __all__ = ["pair"]
 
-pytestmark = pytest.mark.slow
-
 
 async def stall(sink: Daemon, made: dict[str, Any], meanwhile: Callable[[], object]) -> None:
     """Act as the source of a migration that sends no files, and call `meanwhile`."""

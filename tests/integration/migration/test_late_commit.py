@@ -8,6 +8,8 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.servers import cluster_with_program
 
+pytestmark = pytest.mark.slow
+
 _SLOW = """
 import os, time
 from lxdnode.node import cli

@@ -11,8 +11,6 @@ from tests.harness.api_paths import NETWORKS
 from tests.harness.bridges import QUIET, inside, links
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
-pytestmark = pytest.mark.slow
-
 
 def addresses(member: Daemon, name: str) -> set[str]:
     (link,) = json.loads(inside(member, "ip", "-j", "addr", "show", name))

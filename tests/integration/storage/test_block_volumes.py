@@ -8,7 +8,6 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster
 
-pytestmark = pytest.mark.slow
 SIZE = 8 << 20
 
 

@@ -12,8 +12,6 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
-pytestmark = pytest.mark.slow
-
 POOL = "/1.0/storage-pools/fast"
 
 

@@ -15,7 +15,7 @@ from tests.harness.pools import C1, check_restore_after_restart, create, read, s
 from tests.harness.requirements import require_ceph
 from tests.harness.servers import PREFIX, _import_image
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 POOLS = "/1.0/storage-pools"
 IN_USE = "is in use on the host"

@@ -12,7 +12,7 @@ from tests.harness.pools import C1, check_restore_after_restart, create, read, s
 from tests.harness.requirements import require_thin_pools
 from tests.harness.servers import PREFIX
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 POOL = "/1.0/storage-pools/thin"
 

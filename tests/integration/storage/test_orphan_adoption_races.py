@@ -11,6 +11,8 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.servers import POOL, PREFIX
 
+pytestmark = pytest.mark.slow
+
 _WAITING = """
 import os, trio
 from lxdnode.drivers.storage.registry import find

@@ -12,8 +12,6 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
-pytestmark = pytest.mark.slow
-
 POOLS = "/1.0/storage-pools"
 
 
@@ -285,7 +283,6 @@ def test_offline_member_catches_up_on_pools(cluster: Cluster) -> None:
     assert not _on(cluster, "old", 3) and not _on(cluster, "new", 3)
 
 
-@pytest.mark.slow
 def test_leader_finishes_pool_creation_of_dead_member(cluster: Cluster) -> None:
     within(10, "all three vote", lambda: _voters(cluster) == 3)
     cluster[3].signal(signal.SIGSTOP)

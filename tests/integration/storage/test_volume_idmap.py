@@ -146,7 +146,6 @@ def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Laun
     assert (folder / "default_taken/f").exists()
 
 
-@pytest.mark.slow
 def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files: Path) -> None:
     launch("one")
     run(server, "one", "head -c 400000 /dev/urandom > /srv/f")
@@ -162,7 +161,6 @@ def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files
     server.delete(f"{URL}/copied")
 
 
-@pytest.mark.slow
 def test_copied_volume_is_shifted_to_its_user(server: Daemon, launch: Launch) -> None:
     launch("one")
     run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f")
@@ -176,7 +174,6 @@ def test_copied_volume_is_shifted_to_its_user(server: Daemon, launch: Launch) ->
         server.delete(f"/1.0/storage-pools/{pool}/volumes/custom/copied")
 
 
-@pytest.mark.slow
 def test_interrupted_volume_shift_is_completed(server: Daemon, launch: Launch, files: Path) -> None:
     launch("one")
     run(server, "one", "touch /srv/a /srv/b")
@@ -209,7 +206,6 @@ def on_btrfs(server: Daemon, launch: Launch) -> Iterator[tuple[Path, dict[str, s
     server.lxc("storage", "delete", "fast")
 
 
-@pytest.mark.slow
 def test_file_with_too_many_xattrs_does_not_block_shift(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:
@@ -220,7 +216,6 @@ def test_file_with_too_many_xattrs_does_not_block_shift(
     assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"
 
 
-@pytest.mark.slow
 def test_partially_shifted_volume_cannot_be_copied_or_moved(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:

@@ -7,8 +7,6 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon
 
-pytestmark = pytest.mark.slow
-
 POOLS = "/1.0/storage-pools"
 
 

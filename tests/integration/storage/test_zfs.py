@@ -12,7 +12,7 @@ from tests.harness.pools import C1, check_restore_after_restart, create, read, s
 from tests.harness.requirements import require_zfs
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 POOLS = "/1.0/storage-pools"
 NAME = "lxdn-tank"

@@ -73,6 +73,7 @@ async def within(seconds: float, condition) -> None:  # type: ignore[no-untyped-
 
 
 @pytest.mark.parametrize("over", ["unix", "tls"])
+@pytest.mark.slow
 async def test_bodies_stream_both_ways_on_one_connection(tmp_path: Path, over: str) -> None:
     async with single_member(tmp_path, ROUTES) as site:
         client = await (site.connect() if over == "unix" else _trusted(site))
@@ -181,6 +182,7 @@ async def test_stalled_untrusted_uploads_do_not_block_other_clients(tmp_path: Pa
             assert (await site.request("POST", "/guest", {})).status == 200
 
 
+@pytest.mark.slow
 async def test_pipelined_untrusted_requests_do_not_block_event_loop(tmp_path: Path) -> None:
     count, request = 8, b"GET /none HTTP/1.1\r\nHost: l\r\n" + b"x-some: y\r\n" * 95 + b"\r\n"
 

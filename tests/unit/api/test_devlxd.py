@@ -53,6 +53,7 @@ async def test_request_body_is_not_read(tmp_path: Path, pid: int, status: bytes)
         assert answer.startswith(b"HTTP/1.1 " + status)
 
 
+@pytest.mark.slow
 async def test_empty_websocket_frames_do_not_block_event_loop(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site, devlxd_connection(site, os.getpid()) as stream:
         await stream.send_all(UPGRADE_REQUEST)

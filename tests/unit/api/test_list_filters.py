@@ -73,6 +73,7 @@ def test_invalid_filter_is_rejected(text: str) -> None:
 
 
 @given(st.text(max_size=40))
+@pytest.mark.slow
 def test_arbitrary_text_parses_or_raises_invalid(text: str) -> None:
     with suppress(Invalid):
         parse(text)(SHOWN)

@@ -46,6 +46,7 @@ async def test_small_chunks_are_coalesced_within_one_request(tmp_path: Path) -> 
                 data += more
 
 
+@pytest.mark.slow
 async def test_empty_websocket_frames_do_not_block_event_loop(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         client = await site.connect()
@@ -145,6 +146,7 @@ def posted(body: bytes, kind: bytes = b"json") -> bytes:
     ],
     ids=["json", "form", "trailer"],
 )
+@pytest.mark.slow
 async def test_simultaneous_untrusted_bodies_do_not_block_event_loop(tmp_path: Path, sent: bytes) -> None:
     """Each client withholds its last byte until the headers of all have been processed."""
 

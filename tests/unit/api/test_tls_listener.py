@@ -145,6 +145,7 @@ async def test_handshakes_from_one_address_do_not_block_other_addresses(
             assert (await (await site.connect_tls()).request("GET", "/")).status == 200
 
 
+@pytest.mark.slow
 async def test_connection_flood_does_not_evict_handshake_from_same_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +172,7 @@ async def test_connection_flood_does_not_evict_handshake_from_same_address(
         crowd.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_trickled_handshakes_do_not_starve_their_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each byte took a handshake step, and only one new connection was admitted per round."""
     steps = 0

@@ -141,6 +141,7 @@ def test_invalid_template_is_rejected(text: str, words: str) -> None:
         pytest.param("{% if 0 %}{% firstof " + "''" * 500000 + " %}{% endif %}", id="texts"),
     ],
 )
+@pytest.mark.slow
 def test_template_cannot_escape_to_python_or_exceed_limits(text: str) -> None:
     with pytest.raises(TemplateError):
         render(text, VARIABLES)
@@ -149,6 +150,7 @@ def test_template_cannot_escape_to_python_or_exceed_limits(text: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["holder", "holder.long|split:'z'"])
+@pytest.mark.slow
 def test_long_string_in_map_or_list_counts_toward_step_limit(value: str) -> None:
     """Regression: it counted as one element, so rendering took minutes and blocked stopping or deleting
     the container.

@@ -153,6 +153,7 @@ async def serving(context: SSL.Context) -> AsyncIterator[int]:
 
 @VERSIONS
 @pytest.mark.parametrize("chain", [own_curves, many_keys])
+@pytest.mark.slow
 async def test_expensive_client_keys_are_rejected_unparsed(
     chain: Callable[[], list[x509.Certificate]], version: int
 ) -> None:
@@ -185,6 +186,7 @@ async def test_chain_in_several_records_is_checked_with_each_tls13_suite(suite: 
 
 
 @VERSIONS
+@pytest.mark.slow
 async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_path: Path, version: int) -> None:
     keypair.load_or_generate(tmp_path, "server")
     async with serving(context_presenting(own_curves(), version)) as port:
@@ -195,6 +197,7 @@ async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_pa
 
 
 @VERSIONS
+@pytest.mark.slow
 async def test_expensive_keys_from_image_server_do_not_block_event_loop(version: int) -> None:
     """A man in the middle can present them, because the server is authenticated only afterwards."""
     async with serving(context_presenting(own_curves(), version)) as port:

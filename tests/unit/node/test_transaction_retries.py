@@ -83,6 +83,7 @@ async def test_retry_after_dedup_window_is_rejected(store: Store, monkeypatch: p
     assert _count(store.view().get(PROFILES, "counter")) == KEPT + 2
 
 
+@pytest.mark.slow
 async def test_retry_of_pending_transaction_reports_unknown_outcome(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:

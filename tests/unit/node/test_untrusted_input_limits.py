@@ -105,6 +105,7 @@ async def test_oversized_simplestreams_index_is_rejected(listed: str) -> None:
 
 
 @pytest.mark.parametrize("crumb", ["HTTP/1.1 100 Continue\r\n\r\n", "1\r\nx\r\n"])
+@pytest.mark.slow
 async def test_fragmented_http_response_does_not_block_event_loop(crumb: str) -> None:
     start = "" if crumb.startswith("HTTP") else "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     async with answering(start + crumb * 30_000) as url, assert_loop_responsive(0.1):

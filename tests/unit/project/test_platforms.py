@@ -1,6 +1,5 @@
-"""Portability across architectures, Python versions and distributions, and the host requirements check."""
+"""Portability across architectures, Python versions and distributions."""
 
-import os
 import platform
 import shutil
 import ssl
@@ -16,7 +15,6 @@ from lxdnode.node.tls.keypair import save
 from tests.harness.certificates import authority, issued
 
 SCRIPTS = Path(__file__).parents[3] / "scripts"
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 def test_syscall_numbers_match_kernel_headers() -> None:
@@ -52,6 +50,7 @@ async def test_https_trusts_a_system_ca_without_key_usage(tmp_path: Path, monkey
             assert response.status == 204
 
 
+@pytest.mark.slow
 def test_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
     """After a distribution upgrade, the venv's packages are in the directory of a Python that no longer exists."""
     shutil.copytree(SCRIPTS, tmp_path / "scripts")
@@ -61,35 +60,3 @@ def test_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
     script = 'source scripts/environment && create_venv && "$VENV/bin/pip" --version'
     subprocess.run(["bash", "-c", script], cwd=tmp_path, check=True)
     assert not old.exists()
-
-
-@needs_root
-def test_host_check_passes_on_capable_host() -> None:
-    done = subprocess.run([SCRIPTS / "check-host"], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
-
-
-_LIKE_DOCKER = """
-mount -t tmpfs -o ro tmpfs /sys/fs/cgroup
-mount --bind -o ro /proc/sys /proc/sys
-exec setpriv --bounding-set -sys_admin,-net_admin,-sys_ptrace "$@"
-"""
-
-
-@needs_root
-def test_run_script_lists_missing_privileges(tmp_path: Path) -> None:
-    shutil.copytree(SCRIPTS, tmp_path / "scripts")
-    command = ["unshare", "--mount", "sh", "-ec", _LIKE_DOCKER, "sh", str(tmp_path / "scripts/run")]
-    done = subprocess.run(command, capture_output=True, text=True)
-    first, *missing, remedy = done.stderr.splitlines()
-    assert (done.returncode, done.stdout, first) == (1, "", "Cannot run containers on this host. Missing:")
-    expected = (
-        "CAP_NET_ADMIN CAP_SYS_PTRACE CAP_SYS_ADMIN",
-        "mount pid net",
-        "to mount",
-        "cgroup",
-        "/proc/sys",
-    )
-    assert all(text in line for text, line in zip(expected, missing, strict=True)), missing
-    assert "--privileged" in remedy
-    assert not (tmp_path / ".venv").exists()

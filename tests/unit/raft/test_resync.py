@@ -189,6 +189,7 @@ def test_unreadable_leader_snapshot_is_rewritten() -> None:
 
 
 @pytest.mark.parametrize("kind", ["journal-", "snapshot-"])
+@pytest.mark.slow
 def test_flipped_bits_are_detected(kind: str) -> None:
     world, _, one, _ = _idle_cluster()
     Nemesis(world).run(6, faults=False)
@@ -207,6 +208,7 @@ def test_flipped_bits_are_detected(kind: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_store_corruption_under_random_faults(seed: int) -> None:
     world = Simulation(seed)
     world.bootstrap(world.rng.choice([3, 5]))

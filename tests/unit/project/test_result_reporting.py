@@ -1,0 +1,54 @@
+"""The harness's handling of skips, and the extension states that scripts/check derives from test results."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+
+from tests.harness.results import ROOT, Result, Run, extension_state
+
+_SAMPLE = """
+import pytest
+
+@pytest.mark.extension("real")
+def test_passes(): pass
+
+@pytest.mark.extension("faked")
+@pytest.mark.stand_in("MAAS")
+def test_passes_with_fake(): pass
+
+@pytest.mark.extension("zfs")
+@pytest.mark.skip(reason="this host has no ZFS")
+def test_expected_skip(): pass
+
+@pytest.mark.extension("root")
+def test_unexpected_skip(): pytest.skip("needs root")
+
+@pytest.mark.extension("silent")
+def test_skip_without_reason(): pytest.skip()
+"""
+
+
+def test_states_follow_the_results_of_a_strict_run(tmp_path: Path) -> None:
+    sample, results = tmp_path / "test_sample.py", tmp_path / "results.json"
+    sample.write_text(_SAMPLE)
+    options = ["-c", "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider", "--strict-skips"]
+    command = [sys.executable, "-m", "pytest", *options, f"--results={results}", str(sample)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert "2 failed, 2 passed, 1 skipped" in done.stdout, done
+    here = msgspec.json.decode(results.read_bytes(), type=Run).tests.values()
+    assert [extension_state(name, here, None) for name in ("real", "faked", "zfs", "root", "silent", "other")] == [
+        "passed here",
+        "tested against a stand-in only (MAAS)",
+        "not verified: skipped here",
+        "failed here",
+        "failed here",
+        "not verified: not run here",
+    ]
+
+
+def test_lab_result_counts_unless_the_test_fails_here() -> None:
+    lab = Run("0123456789abcdef", {"test": Result("passed", ["zfs"])})
+    assert extension_state("zfs", [Result("skipped", ["zfs"])], lab) == "passed in the lab at 01234567"
+    assert extension_state("zfs", [Result("failed", ["zfs"])], lab) == "failed here"
