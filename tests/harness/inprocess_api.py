@@ -51,6 +51,8 @@ class HttpResponse(msgspec.Struct, frozen=True):
     status: int
     headers: dict[str, str]
     body: bytes
+    header_names: list[str] = []
+    """The name of each header line, including the duplicates that `headers` hides."""
 
     @property
     def json(self) -> Any:
@@ -101,8 +103,8 @@ class Client:
             data += event.data
         if self.http.our_state is h11.DONE and self.http.their_state is h11.DONE:
             self.http.start_next_cycle()
-        headers = {name.decode().lower(): value.decode() for name, value in head.headers}
-        return HttpResponse(head.status_code, headers, data)
+        fields = [(name.decode().lower(), value.decode()) for name, value in head.headers]
+        return HttpResponse(head.status_code, dict(fields), data, [name for name, _value in fields])
 
 
 class ApiMember:

@@ -90,7 +90,10 @@ def test_setuid_program_in_shifted_backup_does_not_grant_host_root(guest: Guest,
     server.delete(guest.url)
     backup = forged(files, guest.name, {"config": {"volatile.last_state.idmap": ids}})
     server.call("POST", "/1.0/containers", backup, HEADERS)
-    assert run_during_start(guest, outside, "echo there; rootfs/trap -u").split()[1:] != ["0"]
+    ran, *user = run_during_start(guest, outside, "echo there; rootfs/trap -u").split() or [""]
+    assert ran == "there", "The script did not run in the staging directory"
+    assert user != ["0"]
+    assert guest.run("test -u /trap")[0] == 0
     assert guest.run("touch /new && stat -c %u:%g /new /bin/busybox") == (0, "0:0\n0:0\n")
 
 

@@ -72,10 +72,10 @@ async def published(volume: Path, target: Path) -> None:
         await pack(volume, b"", "none", write)
 
 
-def leaked_files(folder: Path, secret: str) -> Iterator[Path]:
-    """Yield the output files that contain the secret."""
+def files_containing(folder: Path, text: str) -> Iterator[Path]:
+    """Yield the output files that contain `text`."""
     for path in folder.glob("[0-9]*/**/*"):
-        if path.is_file() and not path.is_symlink() and secret.encode() in path.read_bytes():
+        if path.is_file() and not path.is_symlink() and text.encode() in path.read_bytes():
             yield path
 
 
@@ -90,7 +90,17 @@ async def test_copy_reads_nothing_outside_volume(
             await work(racing, target)
         except DriverError:
             continue  # Detecting the change and failing is acceptable.
-    assert not list(leaked_files(tmp_path, outside.secret))
+    assert not list(files_containing(tmp_path, outside.secret))
+
+    # Every attempt may have failed, so show that the race is the only cause, and that the search sees the output.
+    calm, control = tmp_path / "calm", tmp_path / "control/0"
+    (calm / "rootfs/folder").mkdir(parents=True)
+    (calm / "rootfs/link").symlink_to(outside.path)
+    (calm / "rootfs/folder/0").write_text("of the container")
+    control.mkdir(parents=True)
+    await work(calm, control)
+    assert list(files_containing(control.parent, "of the container"))
+    assert not list(files_containing(control.parent, outside.secret))
 
 
 @dataclass

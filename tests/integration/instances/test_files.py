@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.harness.daemons import ApiError, Daemon
+from tests.harness.namespaces import run
 
 
 @pytest.fixture(scope="module", params=["running", "stopped", "privileged"])
@@ -138,11 +139,24 @@ def test_reading_symlink_returns_its_target(server: Daemon, container: str, tmp_
     server.lxc("file", "pull", "-q", "-r", f"{container}/root/shown", f"{tmp_path}/pulled")
 
 
+@pytest.fixture
+def small_file_system(server: Daemon, container: str) -> Iterator[None]:
+    """A file system of 64 KiB at /small in the container."""
+    put(server, container, "/small", type="directory")
+    if container != "stopped":
+        server.lxc("exec", container, "--", "mount", "-t", "tmpfs", "-o", "size=64k", "none", "/small")
+        yield
+        return
+    assert server.process is not None
+    enter = ("nsenter", f"--target={server.process.pid}", "--mount")
+    path = f"{server.directory}/containers/{container}/rootfs/small"
+    run(*enter, "mount", "-t", "tmpfs", "-o", "size=64k", "none", path)
+    yield
+    run(*enter, "umount", "--lazy", path)
+
+
+@pytest.mark.usefixtures("small_file_system")
 def test_no_space_error_names_the_file(server: Daemon, container: str) -> None:
-    if container == "stopped":
-        return  # Its files are on the host's disk.
-    script = "mkdir -p /small && mount -t tmpfs -o size=64k none /small"
-    server.lxc("exec", container, "--", "sh", "-c", script)
     for size in (2**18, 2**22):  # In one piece, and in several.
         with pytest.raises(ApiError, match=r"^File '/small/x'.*: No space left on device$"):
             put(server, container, "/small/x", bytes(size))

@@ -110,7 +110,7 @@ async def test_forwarded_request_keeps_requestor_and_query(tmp_path: Path) -> No
         answer = await a.request("GET", "/box?x=1&y=%20")
         assert answer.metadata == [2, "unix:0", {"x": "1", "y": " "}, True]
         assert (answer.headers["etag"], answer.headers["content-type"]) == ("e", "application/json")
-        assert len([name for name in answer.headers if name == "date"]) == 1
+        assert answer.header_names.count("date") == 1
 
 
 async def test_requestor_header_is_trusted_only_from_members(tmp_path: Path) -> None:
