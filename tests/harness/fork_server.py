@@ -23,6 +23,7 @@ import time
 import traceback
 import types
 import uuid
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -43,18 +44,16 @@ class ForkedProcess:
     def __init__(self, args: Sequence[str], supervisor: socket.socket) -> None:
         self.args = args
         self.returncode: int | None = None
-        self._supervisor = supervisor
         self._lock = threading.Lock()
-        pid, descriptors, _flags, _address = socket.recv_fds(supervisor, 32, 1)
-        if not pid:
-            raise RuntimeError(f"The fork server failed to start {args}: see its traceback on stderr")
-        self.pid, self._pidfd = int(pid), descriptors[0]
+        with supervisor:
+            pid, descriptors, _flags, _address = socket.recv_fds(supervisor, 32, 1)
+            if not pid:
+                raise RuntimeError(f"The fork server failed to start {args}: see its traceback on stderr")
+            # Not a socket object, which would warn when the garbage collector frees it during some later test.
+            self.pid, self._pidfd, self._supervisor = int(pid), descriptors[0], supervisor.detach()
         os.set_inheritable(self._pidfd, False)
-
-    def __del__(self) -> None:
-        self._supervisor.close()
-        with suppress(AttributeError):
-            os.close(self._pidfd)
+        for descriptor in (self._pidfd, self._supervisor):
+            weakref.finalize(self, os.close, descriptor)
 
     def poll(self) -> int | None:
         """Return the exit status, or None while the process runs."""
@@ -70,7 +69,7 @@ class ForkedProcess:
             raise subprocess.TimeoutExpired(self.args, timeout or 0)
         with self._lock:
             if self.returncode is None:
-                self.returncode = int(self._supervisor.recv(32))
+                self.returncode = int(os.read(self._supervisor, 32))
             return self.returncode
 
     def send_signal(self, number: int) -> None:
