@@ -81,7 +81,9 @@ def sandboxed_processes(path: Path) -> list[int]:
             mounts = [line.split() for line in (entry / "mountinfo").read_text().splitlines()]
         except OSError:
             continue
-        if any(mount[2] == on and mount[3] != "/" and str(path).endswith(mount[3]) for mount in mounts):
+        # A source is relative to the root of its file system, which may be below or above our root directory.
+        sources = [mount[3] for mount in mounts if mount[2] == on and mount[3] != "/"]
+        if any(str(path).endswith(source) or source.endswith(str(path)) for source in sources):
             found.append(int(entry.name))
     return found
 
