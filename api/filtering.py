@@ -38,13 +38,13 @@ async def apply_filter(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
     Raises:
         Invalid: The filter is malformed.
     """
-    matches, found = parse(text), []
+    matches, matching = parse(text), []
     for number, (one, data) in enumerate(objects, 1):
         if matches(data):
-            found.append(one)
+            matching.append(one)
         if number % _SLICE == 0:
             await trio.lowlevel.checkpoint()
-    return found
+    return matching
 
 
 def parse(text: str) -> Callable[[Any], bool]:
@@ -113,10 +113,10 @@ def _find(data: Any, path: str) -> Any:
     return data
 
 
-def _equals(found: Any, value: str) -> bool:
+def _equals(actual: Any, value: str) -> bool:
     """Compare a field with a filter value, ignoring case. A list matches if any of its items does."""
-    if isinstance(found, list):
-        return any(_equals(item, value) for item in found)
-    if isinstance(found, bool):
-        return value.lower() == str(found).lower()
-    return found is not None and str(found).lower() == value.lower()
+    if isinstance(actual, list):
+        return any(_equals(item, value) for item in actual)
+    if isinstance(actual, bool):
+        return value.lower() == str(actual).lower()
+    return actual is not None and str(actual).lower() == value.lower()

@@ -31,8 +31,8 @@ async def send(fingerprint: str, files: ImageFiles, range_header: str) -> Respon
 async def send_file(path: Path, headers: dict[str, str], range_header: str = "") -> Response:
     """Return a response with a file, or with the single byte range requested by `range_header`."""
     file, size = await multipart.open_with_size(path)
-    found = parse_range(range_header, size)
-    return found.to_response(multipart.blocks(file, found.first, found.length), headers)
+    byte_range = parse_range(range_header, size)
+    return byte_range.to_response(multipart.blocks(file, byte_range.first, byte_range.length), headers)
 
 
 @dataclass(frozen=True)

@@ -91,20 +91,20 @@ def _key(view: View, id: str, live_state: LiveState) -> _Key:
     return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
 
 
-def render_container(view: View, found: Expanded, live_state: LiveState) -> Container:
+def render_container(view: View, instance: Expanded, live_state: LiveState) -> Container:
     """Build the API object of a container."""
-    container, status, state = found.container, found.status, live_state.state(view, found.id)
+    container, status, state = instance.container, instance.status, live_state.state(view, instance.id)
     return Container(
         architecture=container.architecture,
-        config=found.local,
+        config=instance.local,
         devices=container.devices,
         ephemeral=container.ephemeral,
-        profiles=found.profiles,
-        stateful=live_state.stored.get(found.id, status.stateful),
+        profiles=instance.profiles,
+        stateful=live_state.stored.get(instance.id, status.stateful),
         description=container.description,
         created_at=to_datetime(container.created_at),
-        expanded_config=found.config,
-        expanded_devices=found.devices,
+        expanded_config=instance.config,
+        expanded_devices=instance.devices,
         name=container.name,
         status=state,
         status_code=STATUS_CODES[state],

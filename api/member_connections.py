@@ -91,13 +91,13 @@ class ConnectionPool:
         Raises:
             Unavailable: The member is unreachable or not in the cluster.
         """
-        found = find_member(self._node.store.view(), number)
-        if found is None or found.phase == "removed":
+        member_record = find_member(self._node.store.view(), number)
+        if member_record is None or member_record.phase == "removed":
             raise Unavailable(f"member {number} is not in the cluster")
-        key = (number, found.address, found.fingerprint, self._node.client_keypair.fingerprint)
+        key = (number, member_record.address, member_record.fingerprint, self._node.client_keypair.fingerprint)
         kept = None if fresh else self._take(key)
         stream = kept or await self._dial(number, caller)
-        link = MemberConnection(stream, found.name, kept is not None)
+        link = MemberConnection(stream, member_record.name, kept is not None)
         try:
             yield link
         finally:
@@ -147,8 +147,8 @@ def _socket(stream: Any) -> trio.socket.SocketType:
     """Return the socket underneath a stack of stream wrappers."""
     while not hasattr(stream, "socket"):
         stream = stream.transport_stream
-    found: trio.socket.SocketType = stream.socket
-    return found
+    raw_socket: trio.socket.SocketType = stream.socket
+    return raw_socket
 
 
 def _is_closed(stream: trio.abc.Stream) -> bool:

@@ -169,13 +169,13 @@ def fields(text: str) -> dict[str, str]:
         Invalid: There are too many fields, or a value is too long.
     """
     try:
-        found = urllib.parse.parse_qs(text, keep_blank_values=True, max_num_fields=MAX_FIELDS)
+        parsed = urllib.parse.parse_qs(text, keep_blank_values=True, max_num_fields=MAX_FIELDS)
     except ValueError:
         raise Invalid(f"The request has more than {MAX_FIELDS} parameters") from None
-    for name, values in found.items():
+    for name, values in parsed.items():
         if len(values[0]) > MAX_VALUE_LENGTH:
             raise Invalid(f"The parameter {name[:100]} has more than {MAX_VALUE_LENGTH} characters")
-    return {name: values[0] for name, values in found.items()}
+    return {name: values[0] for name, values in parsed.items()}
 
 
 def _decode(body: bytes, kind: type[T]) -> T:

@@ -27,13 +27,13 @@ async def profile_cpu(seconds: float) -> Profile:
 
     Sampling uses SIGPROF. A sampling thread would be biased, because it would run only when the event loop waits.
     """
-    found: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
+    totals: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
     before = time.thread_time_ns()
 
     def sample(_signal: int, frame: FrameType | None) -> None:
         nonlocal before
         now = time.thread_time_ns()
-        entry = found[_stack(frame)]
+        entry = totals[_stack(frame)]
         entry[0] += 1
         entry[1] += now - before
         before = now
@@ -45,15 +45,15 @@ async def profile_cpu(seconds: float) -> Profile:
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, _ignore)
-    return _counted(found)
+    return _counted(totals)
 
 
 def _ignore(_signal: int, _frame: FrameType | None) -> None:
     """Ignore a late SIGPROF, whose default action would kill the process."""
 
 
-def _counted(found: Mapping[Stack, list[int]]) -> Profile:
-    return {stack: (first, second) for stack, (first, second) in found.items()}
+def _counted(totals: Mapping[Stack, list[int]]) -> Profile:
+    return {stack: (first, second) for stack, (first, second) in totals.items()}
 
 
 def _stack(frame: FrameType | None) -> Stack:
@@ -90,13 +90,13 @@ def _start_tracing() -> None:
 
 
 def _live_allocations() -> Profile:
-    found: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
+    totals: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
     for trace in tracemalloc.take_snapshot().traces:
         places = ((frame.filename, frame.lineno) for frame in reversed(trace.traceback))
-        entry = found[tuple((f"{file.rpartition('/')[2]}:{line}", file, line) for file, line in places)]
+        entry = totals[tuple((f"{file.rpartition('/')[2]}:{line}", file, line) for file, line in places)]
         entry[0] += 1
         entry[1] += trace.size
-    return _counted(found)
+    return _counted(totals)
 
 
 def tasks() -> Counter[tuple[str, Stack]]:

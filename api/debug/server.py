@@ -152,16 +152,16 @@ class _Server:
         if self._sampling.locked():
             return _text("another profile is being taken\n", 503)
         async with self._sampling:
-            found = await profiler(seconds)
-        return _Page(await trio.to_thread.run_sync(encode, found, types, seconds), type=_BINARY)
+            samples = await profiler(seconds)
+        return _Page(await trio.to_thread.run_sync(encode, samples, types, seconds), type=_BINARY)
 
 
 def _tasks(query: Mapping[str, str]) -> _Page:
-    found = sampling.tasks()
+    task_profile = sampling.tasks()
     if query.get("debug", "1") == "0":
-        stacks = {stack: (count,) for (_name, stack), count in found.items()}
+        stacks = {stack: (count,) for (_name, stack), count in task_profile.items()}
         return _Page(encode(stacks, [("goroutine", "count")]), type=_BINARY)
-    return _text("\n".join(_described(name, stack, count) for (name, stack), count in found.most_common()))
+    return _text("\n".join(_described(name, stack, count) for (name, stack), count in task_profile.most_common()))
 
 
 def _seconds(query: Mapping[str, str]) -> float:

@@ -21,8 +21,8 @@ blueprint = ApiBlueprint("image_aliases", __name__)
 async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    found = sorted((record for _id, record in view.all(ALIASES)), key=lambda alias: alias.name)
-    return sync([_render(record) if request.recursion else _url(record.name) for record in found])
+    aliases = sorted((record for _id, record in view.all(ALIASES)), key=lambda alias: alias.name)
+    return sync([_render(record) if request.recursion else _url(record.name) for record in aliases])
 
 
 @blueprint.api_route("POST", "/1.0/images/aliases", body=AliasesPost, idempotent=True)

@@ -47,10 +47,10 @@ async def list_images(request: ApiRequest) -> Response:
     Untrusted clients see only public images.
     """
     view = await request.view()
-    found = image_db.all_images(view, public_only=not request.caller.trusted)
+    records = image_db.all_images(view, public_only=not request.caller.trusted)
     if not request.recursion and not request.query.get("filter"):
-        return sync([_url(fingerprint) for fingerprint, _record in found])
-    images = (_render(view, fingerprint, record) for fingerprint, record in found)
+        return sync([_url(fingerprint) for fingerprint, _record in records])
+    images = (_render(view, fingerprint, record) for fingerprint, record in records)
     rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
     return sync(rendered if request.recursion else [_url(image.fingerprint) for image in rendered])
 

@@ -32,10 +32,10 @@ _PATH = "/1.0/instances/<name>/backups"
 async def list_backups(request: ApiRequest) -> Response:
     """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
-    found = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, name))]
+    records = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, name))]
     if request.recursion:
-        return sync([show(name, backup) for backup in found])
-    return sync([f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in found])
+        return sync([show(name, backup) for backup in records])
+    return sync([f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in records])
 
 
 @blueprint.api_route("POST", _PATH, extension=_EXTENSION, body=BackupsPost)

@@ -53,11 +53,11 @@ async def list_logs(request: ApiRequest) -> Response:
     """List the URLs of a container's log files."""
     container = await find_local_container(request)
     directory = trio.Path(_log_directory(request, container))
-    found = [path.name for path in await directory.iterdir()] if await directory.is_dir() else []
+    file_names = [path.name for path in await directory.iterdir()] if await directory.is_dir() else []
     return sync(
         [
             f"{request.instances_url}/{quote(container.name)}/logs/{quote(name)}"
-            for name in sorted(found)
+            for name in sorted(file_names)
             if _LOG.fullmatch(name)
         ]
     )

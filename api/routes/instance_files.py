@@ -52,10 +52,12 @@ async def read_file(request: ApiRequest) -> Response:
     headers["Content-Disposition"] = f"inline;filename={name}"
     if isinstance(content, str):
         return raw(os.fsencode(content) + b"\n", headers)
-    found = parse_range(request.headers.get("range", ""), len(content) if isinstance(content, bytes) else status.size)
+    byte_range = parse_range(
+        request.headers.get("range", ""), len(content) if isinstance(content, bytes) else status.size
+    )
     if isinstance(content, bytes):
-        return found.to_response(content[found.first : found.first + found.length], headers)
-    return found.to_response(_stream(container.id, content, found.first, found.length), headers)
+        return byte_range.to_response(content[byte_range.first : byte_range.first + byte_range.length], headers)
+    return byte_range.to_response(_stream(container.id, content, byte_range.first, byte_range.length), headers)
 
 
 def _sanitize_names(names: list[str]) -> list[str]:

@@ -32,11 +32,11 @@ async def list_snapshots(request: ApiRequest) -> Response:
     """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
     id = instance_db.find(view, name)
-    found = snapshot_db.list_snapshots(view, id)
+    records = snapshot_db.list_snapshots(view, id)
     if request.recursion:
-        return sync([render_snapshot(view, id, snapshot) for _, snapshot in found])
+        return sync([render_snapshot(view, id, snapshot) for _, snapshot in records])
     return sync(
-        [f"{request.instances_url}/{quote(name)}/snapshots/{quote(snapshot.name, safe='')}" for _, snapshot in found]
+        [f"{request.instances_url}/{quote(name)}/snapshots/{quote(snapshot.name, safe='')}" for _, snapshot in records]
     )
 
 

@@ -53,18 +53,18 @@ async def list_containers(request: ApiRequest) -> Response:
     `filter` restricts the list. With `recursion=2`, each object includes `state`, `snapshots` and `backups`.
     """
     view = await request.view()
-    found = sorted((container.name, id) for id, container in view.all(CONTAINERS))
+    entries = sorted((container.name, id) for id, container in view.all(CONTAINERS))
     live_state = _live_state(request, request.node.members.reachable())
     if not _includes_containers(request.query.get("instance-type", "")):
-        found = []
+        entries = []
     text = request.query.get("filter", "")
     if text:
-        found = await apply_filter(
-            text, ((one, render_container(view, expand(view, one[1]), live_state)) for one in found)
+        entries = await apply_filter(
+            text, ((one, render_container(view, expand(view, one[1]), live_state)) for one in entries)
         )
     if not request.recursion:
-        return sync([f"{request.instances_url}/{quote(name)}" for name, _ in found])
-    ids = [id for _, id in found]
+        return sync([f"{request.instances_url}/{quote(name)}" for name, _ in entries])
+    ids = [id for _, id in entries]
     if request.query["recursion"] == "2":
         return sync(await _render_full(request, view, ids))
     return sync(await _rendered.render_all(view, ids, live_state))
@@ -87,7 +87,7 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
     Containers on a member that does not respond have status Error and a null state.
     """
     members = {id: container.member for id, container in view.all(CONTAINERS)}
-    found = await states.states_by_member(
+    member_states = await states.states_by_member(
         request.node, request.services.containers.runner, view, {members[id] for id in ids}
     )
 
@@ -95,9 +95,9 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
         snapshots = [render_snapshot(view, id, one) for _, one in snapshot_db.list_snapshots(view, id)]
         name = expand(view, id).name
         backups = [render_backup(name, one) for _, one in backup_db.list_backups(view, id)]
-        return {"state": found.get(members[id], {}).get(id), "snapshots": snapshots, "backups": backups}
+        return {"state": member_states.get(members[id], {}).get(id), "snapshots": snapshots, "backups": backups}
 
-    return await _rendered.render_all(view, ids, _live_state(request, found), more)
+    return await _rendered.render_all(view, ids, _live_state(request, member_states), more)
 
 
 @blueprint.api_route("POST", "/1.0/instances", target=True, body=ContainersPost)
@@ -165,9 +165,9 @@ async def _import(request: ApiRequest) -> Response:
 async def show_container(request: ApiRequest) -> Response:
     """Get a container and its ETag."""
     view = await request.view()
-    found = expand(view, instance_db.find(view, request.arguments["name"]))
+    instance = expand(view, instance_db.find(view, request.arguments["name"]))
     return sync(
-        render_container(view, found, _live_state(request, request.node.members.reachable())), etag=_etag(found)
+        render_container(view, instance, _live_state(request, request.node.members.reachable())), etag=_etag(instance)
     )
 
 
@@ -306,20 +306,20 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
     Returns None if the member is reachable or the storage is not shared.
     """
     view, moves = await request.view(), request.services.containers.moves
-    found = expand(view, instance_db.find(view, request.arguments["name"]))
-    if found.container.member in {*request.node.members.reachable(), request.node.member} or not moves.is_shared(
-        found.id
+    instance = expand(view, instance_db.find(view, request.arguments["name"]))
+    if instance.container.member in {*request.node.members.reachable(), request.node.member} or not moves.is_shared(
+        instance.id
     ):
         return None
     target = creation.choose_member(view, request.node, request.query["target"], forwarded=True)
     if target != request.node.member:
         return forward(request, target)
-    new, requestor = name or found.name, request.caller.author
+    new, requestor = name or instance.name, request.caller.author
     return start_operation(
         request,
         "Moving container",
-        found.name,
-        lambda op: moves.take_from_offline_member(found.id, new, op.id, requestor),
+        instance.name,
+        lambda op: moves.take_from_offline_member(instance.id, new, op.id, requestor),
     )
 
 
@@ -429,11 +429,11 @@ async def find_local_container(request: ApiRequest) -> Expanded:
         Unavailable: This member's database has not caught up with its host's state.
     """
     view: View = await request.view()
-    found = expand(view, instance_db.find(view, request.arguments["name"]))
-    if found.container.member != request.node.member:
-        raise OnOtherMember(found.container.member)
+    instance = expand(view, instance_db.find(view, request.arguments["name"]))
+    if instance.container.member != request.node.member:
+        raise OnOtherMember(instance.container.member)
     request.node.watermark.check()
-    return found
+    return instance
 
 
 def _live_state(request: ApiRequest, members: Iterable[int]) -> LiveState:
@@ -468,8 +468,8 @@ def start_operation(
     )
 
 
-def _etag(found: Expanded) -> str:
-    container = found.container
+def _etag(instance: Expanded) -> str:
+    container = instance.container
     return etag_of(
-        [number(container.architecture), found.local, container.devices, container.ephemeral, found.profiles]
+        [number(container.architecture), instance.local, container.devices, container.ephemeral, instance.profiles]
     )

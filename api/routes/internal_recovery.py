@@ -66,5 +66,5 @@ async def restore(request: ApiRequest) -> Response:
 
 
 def _recovery(request: ApiRequest) -> Recovery:
-    found: Recovery = request.services.recovery
-    return found
+    recovery: Recovery = request.services.recovery
+    return recovery

@@ -38,8 +38,8 @@ async def list_networks(request: ApiRequest) -> Response:
     """List the managed networks by name, then this host's other interfaces, as URLs or, with `recursion`, objects."""
     view = await request.view()
     managed = {record.name: record for _id, record in view.all(NETWORKS) if record.phase != "deleting"}
-    found = await request.services.networks.interfaces.read()
-    others = {one.name: one for one in found if one.name not in managed}
+    host_interfaces = await request.services.networks.interfaces.read()
+    others = {one.name: one for one in host_interfaces if one.name not in managed}
     if not request.recursion:
         return sync([_url(name) for name in [*sorted(managed), *others]])
     used = await used_by.by_network(view)
@@ -79,8 +79,8 @@ async def show_network(request: ApiRequest) -> Response:
         target = request.target(view)
         record = view.get_by_name(NETWORKS, name)[1]
         return sync(_managed(request, view, record, target, used), etag=_etag(request, view, record, target))
-    found = _unmanaged(await _interface(name, f"Network '{name}' not found"), used)
-    return sync(found, etag=etag_of([found.name, False, found.type, "", {}]))
+    unmanaged = _unmanaged(await _interface(name, f"Network '{name}' not found"), used)
+    return sync(unmanaged, etag=etag_of([unmanaged.name, False, unmanaged.type, "", {}]))
 
 
 @blueprint.api_route("PUT", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, idempotent=True)
@@ -126,11 +126,13 @@ async def show_state(request: ApiRequest) -> Response:
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
     name = request.arguments["name"]
-    found = await _interface(name, f"Interface '{name}' not found")
-    addresses = [Address(one.family, one.address, one.netmask, one.scope) for one in found.addresses]
-    counters = Counters(found.bytes_received, found.bytes_sent, found.packets_received, found.packets_sent)
-    state = "up" if found.is_up else "down"
-    return sync(NetworkState(addresses, counters, found.hwaddr, found.mtu, state, found.kind))
+    interface = await _interface(name, f"Interface '{name}' not found")
+    addresses = [Address(one.family, one.address, one.netmask, one.scope) for one in interface.addresses]
+    counters = Counters(
+        interface.bytes_received, interface.bytes_sent, interface.packets_received, interface.packets_sent
+    )
+    state = "up" if interface.is_up else "down"
+    return sync(NetworkState(addresses, counters, interface.hwaddr, interface.mtu, state, interface.kind))
 
 
 def _target_member(request: ApiRequest, view: View) -> int | None:
@@ -205,5 +207,5 @@ def _managed(request: ApiRequest, view: View, record: Record, target: int | None
     )
 
 
-def _unmanaged(found: interfaces.Interface, used: list[str]) -> Network:
-    return Network({}, "", found.name, found.type, _used_by(used), False, "", None)
+def _unmanaged(interface: interfaces.Interface, used: list[str]) -> Network:
+    return Network({}, "", interface.name, interface.type, _used_by(used), False, "", None)

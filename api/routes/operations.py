@@ -24,11 +24,11 @@ _ROLLBACK_WAIT = 10.0
 @blueprint.api_route("GET", "/1.0/operations")
 async def list_operations(request: ApiRequest) -> Response:
     """List the operations of all reachable members, grouped by status, as URLs or, with `recursion`, as objects."""
-    found = [one.render() for one in request.node.operations.all()]
+    rendered = [one.render() for one in request.node.operations.all()]
     if request.caller.member is None:
-        found += await request.services.feeds.operations()
+        rendered += await request.services.feeds.operations()
     by_status: dict[str, list[Any]] = {}
-    for one in found:
+    for one in rendered:
         item = one if request.recursion else f"/1.0/operations/{one['id']}"
         by_status.setdefault(one["status"].lower(), []).append(item)
     return sync(by_status)
@@ -56,8 +56,8 @@ async def cancel_operation(request: ApiRequest) -> Response:
 
 def _has_secret(request: ApiRequest) -> bool:
     """Return whether a request has a local operation's secret, as a server that waits for its image push does."""
-    found = [one for one in request.node.operations.all() if one.id == request.arguments["id"]]
-    return any(one.has_secret(request.query.get("secret", "")) for one in found)
+    matching = [one for one in request.node.operations.all() if one.id == request.arguments["id"]]
+    return any(one.has_secret(request.query.get("secret", "")) for one in matching)
 
 
 @blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret)

@@ -30,10 +30,10 @@ Content = Callable[[Record, ProfilePut], Fields]
 async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    found = sorted(view.all(PROFILES), key=lambda item: item[1].name)
+    records = sorted(view.all(PROFILES), key=lambda item: item[1].name)
     if request.recursion:
-        return sync([_render(view, id, record) for id, record in found])
-    return sync([_url(record.name) for _id, record in found])
+        return sync([_render(view, id, record) for id, record in records])
+    return sync([_url(record.name) for _id, record in records])
 
 
 @blueprint.api_route("POST", "/1.0/profiles", body=ProfilesPost, idempotent=True)

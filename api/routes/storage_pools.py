@@ -23,12 +23,12 @@ blueprint = ApiBlueprint("storage_pools", __name__)
 async def list_pools(request: ApiRequest) -> Response:
     """List the storage pools sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    found = sorted(
+    pools = sorted(
         ((id, record) for id, record in view.all(POOLS) if record.phase != "deleting"), key=lambda item: item[1].name
     )
     if request.recursion:
-        return sync([_render(request, view, id, record, None) for id, record in found])
-    return sync([_url(record.name) for _id, record in found])
+        return sync([_render(request, view, id, record, None) for id, record in pools])
+    return sync([_url(record.name) for _id, record in pools])
 
 
 @blueprint.api_route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost, idempotent=True)
@@ -105,11 +105,11 @@ async def show_resources(request: ApiRequest) -> Response:
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
     try:
-        found = await request.services.storage.driver(request.arguments["name"]).resources()
+        usage = await request.services.storage.driver(request.arguments["name"]).resources()
     except NotFound as error:
         # LXD returns 500 rather than 404 for a missing pool here.
         raise NodeError(str(error)) from None
-    return sync(Resources(Space(found.total, found.used), Inodes(found.inodes_used, found.inodes_total)))
+    return sync(Resources(Space(usage.total, usage.used), Inodes(usage.inodes_used, usage.inodes_total)))
 
 
 def _target_member(request: ApiRequest, view: View) -> int:
@@ -169,8 +169,8 @@ def _render(request: ApiRequest, view: View, id: str, record: Record, target: in
 
 def _used_by(view: View, id: str, record: Record, target: int | None) -> list[str]:
     """Return a pool's `used_by` URLs: its volumes on all members or on `target`, then profiles with a disk in it."""
-    found = [*volumes_db.root_volumes(view, record.name), *(one for _id, one in volumes_db.all_volumes(view, id))]
-    there = [one for one in found if target in (None, one.member)]
+    volumes = [*volumes_db.root_volumes(view, record.name), *(one for _id, one in volumes_db.all_volumes(view, id))]
+    there = [one for one in volumes if target in (None, one.member)]
     custom = sorted({one.name for one in there if one.kind == "custom"})
     others = (one for one in there if one.kind != "custom")
     return [

@@ -32,11 +32,11 @@ _EXTENSION = "storage_api_volume_snapshots"
 async def list_volume_snapshots(request: ApiRequest) -> Response:
     """List a volume's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    found = {f"{request.arguments['name']}/{one.name}": one for one in _all(request, view)}
+    snapshots = {f"{request.arguments['name']}/{one.name}": one for one in _all(request, view)}
     if request.recursion:
         content_type = find(request, view).content_type
-        return sync([_render(name, snapshot, content_type) for name, snapshot in found.items()])
-    return sync([url(request.arguments["pool"], request.arguments["type"], name) for name in found])
+        return sync([_render(name, snapshot, content_type) for name, snapshot in snapshots.items()])
+    return sync([url(request.arguments["pool"], request.arguments["type"], name) for name in snapshots])
 
 
 @blueprint.api_route("POST", _ALL, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)

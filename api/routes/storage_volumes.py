@@ -36,8 +36,8 @@ async def list_volumes_of_type(request: ApiRequest) -> Response:
     kind = volumes_db.check_type(request.arguments["type"])
     view = await request.view()
     own = name_of(view, request.node.member)
-    found = _all(view, *view.get_by_name(POOLS, request.arguments["pool"]))
-    return _list(request, [volume for volume in found if volume.type == kind and volume.location == own])
+    volumes = _all(view, *view.get_by_name(POOLS, request.arguments["pool"]))
+    return _list(request, [volume for volume in volumes if volume.type == kind and volume.location == own])
 
 
 @blueprint.api_route("POST", "/1.0/storage-pools/<pool>/volumes", extension="storage", target=True, body=VolumesPost)
@@ -103,8 +103,8 @@ def _copy(request: ApiRequest, asked: VolumeSource, target: CopyTarget) -> Opera
 async def show_volume(request: ApiRequest) -> Response:
     """Get a volume and its ETag. `target` is required if several members have a volume with that name."""
     view = await request.view()
-    found = find(request, view)
-    return sync(_render(view, request.arguments["pool"], found), etag=_etag(found))
+    volume = find(request, view)
+    return sync(_render(view, request.arguments["pool"], volume), etag=_etag(volume))
 
 
 @blueprint.api_route(
@@ -116,10 +116,10 @@ async def show_volume(request: ApiRequest) -> Response:
 )
 async def show_volume_state(request: ApiRequest) -> Response:
     """Get a volume's disk usage."""
-    found = find(request, await request.view())
-    if found.member != request.node.member:
-        return forward(request, found.member)
-    used = await request.services.storage.driver(request.arguments["pool"]).usage(to_driver_volume(found))
+    volume = find(request, await request.view())
+    if volume.member != request.node.member:
+        return forward(request, volume.member)
+    used = await request.services.storage.driver(request.arguments["pool"]).usage(to_driver_volume(volume))
     return sync(VolumeState(None if used is None else VolumeUsage(used)))
 
 
@@ -200,26 +200,26 @@ async def delete_volume(request: ApiRequest) -> Response:
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     view = await request.view()
-    found, body = find(request, view), await request.json(VolumePut)
-    if found.kind != "container":
+    volume, body = find(request, view), await request.json(VolumePut)
+    if volume.kind != "container":
         member, id = locate(request, view)
         if body.restore:  # Check before forwarding: an older member ignores `restore` and would clear the config.
             snapshots_db.find(view, id, body.restore)
         if member != request.node.member:
             return forward(request, member)
-    request.check_etag(_etag(found))
+    request.check_etag(_etag(volume))
     if body.restore:
-        found = await _restore(request, view, body.restore)
+        volume = await _restore(request, view, body.restore)
         if not body.config:
             return empty()
-        body.config = snapshots_db.with_idmap_keys(body.config, found.config)
+        body.config = snapshots_db.with_idmap_keys(body.config, volume.config)
     pool, content = request.arguments["pool"], partial(_content, request, body, merges)
 
     def change_root(tx: Tx) -> None:
         old = find(request, tx.peek)  # Use peek, because this scans all containers and only one should cause conflicts.
         volumes_db.replace_root(tx, tx.get_by_name(POOLS, pool)[1], old.name, *content(old))
 
-    if found.kind == "container":
+    if volume.kind == "container":
         await request.transact(change_root)
     else:
         await request.services.storage.volumes.update(pool, id, content, request.caller.author)
@@ -277,10 +277,10 @@ def find(request: ApiRequest, view: View) -> Record:
     kind, name = volumes_db.check_type(request.arguments["type"]), request.arguments["name"]
     pool_id, pool = view.get_by_name(POOLS, request.arguments["pool"])
     if kind != "container":
-        found = snapshots_db.volume_with_snapshots(view, pool_id, locate(request, view, or_snapshot=True)[1])
+        candidates = snapshots_db.volume_with_snapshots(view, pool_id, locate(request, view, or_snapshot=True)[1])
     else:
-        found = volumes_db.root_volumes(view, pool.name)
-    for volume in found:
+        candidates = volumes_db.root_volumes(view, pool.name)
+    for volume in candidates:
         if volume.name == name:
             return volume
     raise NotFound(f"Volume '{name}' not found")
@@ -288,10 +288,10 @@ def find(request: ApiRequest, view: View) -> Record:
 
 def _all(view: View, pool_id: str, pool: Pool) -> list[Volume]:
     """Render all of a pool's volumes and their snapshots, sorted by type, name and member."""
-    found = list(volumes_db.root_volumes(view, pool.name))
+    volumes = list(volumes_db.root_volumes(view, pool.name))
     for id, _volume in volumes_db.all_volumes(view, pool_id):
-        found += snapshots_db.volume_with_snapshots(view, pool_id, id)
-    rendered = [_render(view, pool.name, volume) for volume in found]
+        volumes += snapshots_db.volume_with_snapshots(view, pool_id, id)
+    rendered = [_render(view, pool.name, volume) for volume in volumes]
     return sorted(rendered, key=lambda volume: (volume.type, volume.name, volume.location))
 
 
@@ -300,10 +300,10 @@ def _render(view: View, pool: str, volume: Record) -> Volume:
     return Volume(volume.config, volume.description, volume.name, volume.kind, used_by, location, volume.content_type)
 
 
-def _list(request: ApiRequest, found: list[Volume]) -> Response:
+def _list(request: ApiRequest, volumes: list[Volume]) -> Response:
     if request.recursion:
-        return sync(found)
-    return sync([url(request.arguments["pool"], volume.type, volume.name) for volume in found])
+        return sync(volumes)
+    return sync([url(request.arguments["pool"], volume.type, volume.name) for volume in volumes])
 
 
 def _etag(volume: Record) -> str:
