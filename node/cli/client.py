@@ -1,9 +1,7 @@
 """Synchronous API client for the local daemon's Unix socket, used by the command line."""
 
-import http.client
 import json
 import os
-import socket
 import time
 from pathlib import Path
 from typing import Any
@@ -17,17 +15,6 @@ class ApiError(Exception):
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)
         self.code = code
-
-
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: Path, timeout: float | None) -> None:
-        super().__init__("lxd-node", timeout=timeout)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
 
 
 def state_directory(given: str | None = None) -> Path:
@@ -68,16 +55,21 @@ class Client:
         return response
 
     def _exchange(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
-        connection = _UnixConnection(self.socket, self._timeout)
+        import httpcore  # Imported here, so that commands that send no request do not wait for it.
+
         kind = "application/json" if body is None or body[:1] in (b"{", b"[") else "application/octet-stream"
         try:
-            connection.request(method, path, body, {"Content-Type": kind})
-            response = connection.getresponse()
-            return response.status, response.read()
-        except (OSError, http.client.HTTPException) as error:
+            with httpcore.ConnectionPool(uds=str(self.socket)) as pool:
+                response = pool.request(
+                    method,
+                    httpcore.URL(scheme="http", host="lxd-node", target=path),
+                    headers={"Content-Type": kind},
+                    content=body,
+                    extensions={"timeout": dict.fromkeys(("connect", "read", "write"), self._timeout)},
+                )
+        except (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
             raise ApiError(f"{self.socket}: {error}. Is the daemon running? (lxd-node daemon)") from error
-        finally:
-            connection.close()
+        return response.status, response.content
 
     def exists(self, path: str) -> bool:
         """Return whether an API resource exists, that is, whether a GET succeeds rather than returning 404."""

@@ -1,7 +1,6 @@
 """The `daemon`, `waitready`, `shutdown` and `version` commands."""
 
 import gc
-import importlib.metadata
 import time
 from collections.abc import Callable
 from typing import Any
@@ -71,4 +70,6 @@ def shutdown(directory: str | None, timeout: float | None) -> None:
 @click.command()
 def version() -> None:
     """Print the version of lxd-node and of the LXD API that it implements."""
+    import importlib.metadata  # Slow to import, and no other command needs it.
+
     click.echo(f"lxd-node {importlib.metadata.version('lxd-node')} (API of LXD {LXD_VERSION})")

@@ -8,9 +8,6 @@ from typing import Any
 
 import click
 import yaml
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 format_option = click.option(
     "--format",
@@ -36,6 +33,11 @@ def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> 
 
 
 def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
+    # rich is slow to import, and most commands do not need it.
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
     table = Table(*(column.replace("_", " ").upper() for column in columns))
     for row in rows:
         table.add_row(*(Text(_text(row.get(column))) for column in columns))
@@ -57,6 +59,8 @@ def escape_unprintable(text: str) -> str:
 @contextmanager
 def progress(what: str) -> Iterator[None]:
     """Show a spinner with a message while the block runs, if stderr is a terminal."""
+    from rich.console import Console
+
     with Console(stderr=True).status(what):
         yield
 

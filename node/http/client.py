@@ -6,17 +6,17 @@ from base64 import b64encode
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from importlib import import_module
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 import trio
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.http.connection import Exchange, HttpResponse, read_response
+from lxdnode.node.http.connection import HttpResponse, StreamedResponse, read_response
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
 from lxdnode.node.tls.stream import RecordLimitedStream
-from lxdnode.node.trio_util import StreamWrapper
 
 _CONNECT_TIMEOUT = 10.0
 _READ_TIMEOUT = 60.0
@@ -161,7 +161,7 @@ async def exchange(
     method: str = "GET",
     headers: Mapping[str, str] | None = None,
     body: bytes = b"",
-) -> AsyncIterator[Exchange]:
+) -> AsyncIterator[StreamedResponse]:
     """Send an HTTP(S) request, following redirects, and yield the response for streaming.
 
     The `authorization` header is dropped on a redirect to another host.
@@ -210,7 +210,7 @@ async def post(
 
     `headers` must include `content-length`. Redirects are not followed, because the body cannot be replayed.
     """
-    async with _exchange(url, options, "POST", headers, chunks=chunks) as response:
+    async with _exchange(url, options, "POST", headers, chunks) as response:
         return await read_response(url, response, limit)
 
 
@@ -220,14 +220,12 @@ async def _exchange(
     options: ConnectionOptions,
     method: str,
     headers: Mapping[str, str],
-    body: bytes = b"",
-    chunks: AsyncIterator[bytes] | None = None,
-) -> AsyncIterator[Exchange]:
+    body: bytes | AsyncIterator[bytes],
+) -> AsyncIterator[StreamedResponse]:
     parts = _split(url)
     proxy = options.proxies.find(parts)
     stream = await _connect(url, parts, proxy, pin(options.certificate))
     try:
-        response = Exchange(_ReadTimeoutStream(stream))
         path = quote(parts.path or "/", safe=_URL_SAFE) + (
             f"?{quote(parts.query, safe=_URL_SAFE)}" if parts.query else ""
         )
@@ -235,12 +233,24 @@ async def _exchange(
         more = {}
         if proxy and parts.scheme == "http":
             path, more = f"http://{host}{path}", _credentials(proxy)
-        await response.send(method, path, {"host": host, **headers, **more}, body, chunks)
-        yield response
+        async with _send(stream, method, path, {"host": host, **headers, **more}, body) as response:
+            yield response
     except trio.BrokenResourceError as error:
         raise NodeError(f"{url}: {error}") from error
     finally:
         await trio.aclose_forcefully(stream)
+
+
+@asynccontextmanager
+async def _send(
+    stream: trio.abc.Stream, method: str, target: str, headers: Mapping[str, str], body: bytes | AsyncIterator[bytes]
+) -> AsyncIterator[StreamedResponse]:
+    """Send a request through httpcore, which is imported on first use to keep it out of the daemon's start-up."""
+    await trio.to_thread.run_sync(import_module, "httpcore")
+    from lxdnode.node.http import httpcore_adapter
+
+    async with httpcore_adapter.send(stream, method, target, headers, body, _READ_TIMEOUT) as response:
+        yield response
 
 
 def _split(url: str) -> SplitResult:
@@ -297,10 +307,10 @@ async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
     stream = await _connect_proxy(proxy)
     try:
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        response = Exchange(stream)
-        await response.send("CONNECT", target, {"host": target, **_credentials(proxy)}, b"")
-        if response.status != 200:
-            raise NodeError(f"The proxy {urlsplit(proxy).hostname} refuses to connect to {target}: {response.status}")
+        async with _send(stream, "CONNECT", target, {"host": target, **_credentials(proxy)}, b"") as response:
+            status = response.status
+        if status != 200:
+            raise NodeError(f"The proxy {urlsplit(proxy).hostname} refuses to connect to {target}: {status}")
     except BaseException:
         await trio.aclose_forcefully(stream)
         raise
@@ -314,14 +324,3 @@ def _credentials(proxy: str) -> dict[str, str]:
         return {}
     user = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
     return {"proxy-authorization": f"Basic {b64encode(user.encode()).decode()}"}
-
-
-class _ReadTimeoutStream(StreamWrapper):
-    """Stream wrapper that raises trio.BrokenResourceError if a read times out."""
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        try:
-            with trio.fail_after(_READ_TIMEOUT):
-                return await self._stream.receive_some(max_bytes)
-        except trio.TooSlowError:
-            raise trio.BrokenResourceError(f"no data received for {_READ_TIMEOUT:g} s") from None

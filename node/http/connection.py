@@ -5,7 +5,7 @@ It does not handle redirects, proxies or connection pooling.
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import h11
 import msgspec
@@ -51,6 +51,15 @@ class HttpResponse:
         return envelope.get("metadata")
 
 
+class StreamedResponse(Protocol):
+    """Interface of a response whose body is read in chunks. Header names are lowercase."""
+
+    status: int
+    headers: dict[str, str]
+
+    def chunks(self) -> AsyncIterator[bytes]: ...
+
+
 class Exchange:
     """One HTTP request on a stream, whose response body is read in chunks."""
 
@@ -60,30 +69,13 @@ class Exchange:
         self.status = 0
         self.headers: dict[str, str] = {}
 
-    async def send(
-        self,
-        method: str,
-        path: str,
-        headers: Mapping[str, str],
-        body: bytes,
-        more: AsyncIterator[bytes] | None = None,
-    ) -> None:
-        """Send the request, and read the response's status line and headers into `status` and `headers`.
-
-        Args:
-            more: Further body data to stream after `body`. `headers` must then give the total `content-length`.
-        """
+    async def send(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> None:
+        """Send the request, and read the response's status line and headers into `status` and `headers`."""
         fields = {"host": "lxd-node", "content-length": str(len(body)), **headers}
-        head = self._connection.send(h11.Request(method=method, target=path, headers=list(fields.items())))
-        data = self._connection.send(h11.Data(data=body)) if body else b""
+        head = h11.Request(method=method, target=path, headers=list(fields.items()))
+        events = (head, h11.Data(data=body), h11.EndOfMessage())
         try:
-            if more is not None:
-                await self._stream.send_all((head or b"") + (data or b""))
-                head = data = b""
-                async for chunk in more:
-                    await self._stream.send_all(self._connection.send(h11.Data(data=chunk)) or b"")
-            end = self._connection.send(h11.EndOfMessage())
-            await self._stream.send_all((head or b"") + (data or b"") + (end or b""))
+            await self._stream.send_all(b"".join(self._connection.send(event) or b"" for event in events))
         except trio.BrokenResourceError as error:
             raise NodeError(f"the connection to the server broke: {error}") from error
         while not isinstance(event := await self._next(), h11.Response):
@@ -147,7 +139,7 @@ async def request(
     return await read_response("the server", exchange, limit)
 
 
-async def read_response(who: str, exchange: Exchange, limit: float) -> HttpResponse:
+async def read_response(who: str, exchange: StreamedResponse, limit: float) -> HttpResponse:
     """Read the rest of a response into memory.
 
     Raises:

@@ -1,10 +1,14 @@
 """The HTTP client: redirects, proxies, certificate pinning and misbehaving servers."""
 
+import gc
+import hashlib
+import inspect
 import ssl
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import httpcore._async.http11
 import pytest
 import trio
 
@@ -25,6 +29,7 @@ from tests.harness.tls_key_updates import KeyUpdates
         ("HTTP/1.1 302 Found\r\nLocation: http://[x\r\n\r\n", r"redirects to 'http://\[x': "),
         ("HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n12345678901", "is larger than 10 bytes"),
         ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n123", "the connection to the server broke"),
+        pytest.param("HTTP/1.1 200 OK\r\n" + "a: b\r\n" * 101 + "\r\n", "more than 100 headers", id="many-headers"),
         ("SSH-2.0\r\n\r\n", "the connection to the server broke"),
         ("", "no data received for 0.2 s"),
     ],
@@ -195,3 +200,17 @@ async def test_proxy_rejection_names_proxy() -> None:
             await http_client.fetch(
                 "https://images.example/", http_client.ConnectionOptions(proxies=Proxies(https=proxy)), limit=10
             )
+
+
+async def test_body_can_be_abandoned() -> None:
+    async with answering("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok") as url:
+        async with http_client.exchange(url) as response:
+            assert await anext(response.chunks()) == b"ok"
+        del response
+        gc.collect()  # trio warns about an async generator that was left open.
+
+
+def test_httpcore_source_is_unchanged() -> None:
+    source = Path(inspect.getfile(httpcore._async.http11)).read_bytes()
+    digest = hashlib.sha256(source).hexdigest()[:16]
+    assert digest == "faa33d6d5ecf8d24", "httpcore has changed: review node/http/httpcore_adapter.py"
