@@ -74,7 +74,7 @@ class CandidLogins:
     def user(self, headers: Mapping[str, str]) -> str:
         """Return the logged-in user as NAME or NAME@DOMAIN, or "" if there is no valid login from an allowed domain."""
         secret, _revision = rules.secret(self._store.view())
-        name: str = _macaroons().user(headers, secret) if secret else ""
+        name: str = _macaroons().authenticated_user(headers, secret) if secret else ""
         domains = [one.strip() for one in self._settings.get("candid.domains").split(",") if one.strip()]
         return name if not domains or name.partition("@")[2] in domains else ""
 
@@ -93,7 +93,7 @@ class CandidLogins:
         # Otherwise an identity server that is no longer trusted could authorize a login.
         if not secret or now != revision:
             raise Unavailable("The login configuration has just changed: try again")
-        answer: tuple[int, bytes, dict[str, str]] = _macaroons().offer(
+        answer: tuple[int, bytes, dict[str, str]] = _macaroons().discharge_required(
             headers, server, public_key, secret, self._settings.number("candid.expiry")
         )
         return answer
