@@ -158,7 +158,7 @@ async def write(
         "optimized": optimized,
         "optimized_header": optimized and pool.driver == "btrfs",
         "type": "container",
-        **({"config": description} if optimized else {}),
+        "config": description,  # LXD releases after 5.0.2 fail on an index without it.
     }
     return await trio.to_thread.run_sync(lambda: (_encode(index), _encode(description)), abandon_on_cancel=True)
 

@@ -86,6 +86,7 @@ def test_import_restores_container_and_snapshots(server: Daemon, name: str) -> N
         "pool": "default",
         "snapshots": ["before"],
     }
+    assert index["config"]["container"]["name"] == name  # Debian 13's LXD crashes without it.
     server.delete(f"/1.0/containers/{name}")
     done = import_backup(server, content)
     assert done["description"] == "Restoring backup"

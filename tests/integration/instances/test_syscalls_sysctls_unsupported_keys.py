@@ -115,10 +115,10 @@ def import_with(server: Daemon, directory: Path, config: dict[str, str], devices
     with tarfile.open(directory / "old.tar") as old, tarfile.open(directory / "new.tar", "w") as new:
         for entry in old:
             content = old.extractfile(entry) if entry.isfile() else None
-            if content and entry.name.endswith("/backup.yaml"):
+            if content and entry.name == "backup/index.yaml":
                 described = yaml.safe_load(content)
-                described["container"]["config"] |= config
-                described["container"]["devices"] |= devices
+                described["config"]["container"]["config"] |= config
+                described["config"]["container"]["devices"] |= devices
                 text = yaml.safe_dump(described).encode()
                 content, entry.size = io.BytesIO(text), len(text)
             new.addfile(entry, content)
