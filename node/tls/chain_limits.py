@@ -22,7 +22,8 @@ _NO_ISSUER = -2
 Even one issuer can cost two seconds, because every name is compared with every name constraint.
 """
 _CHANGE_CIPHER_SPEC, _ALERT, _HANDSHAKE, _APPLICATION_DATA = 20, 21, 22, 23
-_CERTIFICATE, _COMPRESSED_CERTIFICATE = 11, 25
+_CLIENT_HELLO, _CERTIFICATE, _COMPRESSED_CERTIFICATE = 1, 11, 25
+_EARLY_DATA = 42
 _RECORD_HEADER, _MESSAGE_HEADER, _NONCE_SIZE = 5, 4, 12
 _TLS13_SUITES: dict[str, tuple[type[AESGCM | ChaCha20Poly1305], int, hashes.HashAlgorithm]] = {
     "TLS_AES_128_GCM_SHA256": (AESGCM, 16, hashes.SHA256()),
@@ -123,7 +124,9 @@ class ScreenedConnection(SSL.Connection):
             padded = cipher(key).decrypt(nonce.to_bytes(_NONCE_SIZE), record[_RECORD_HEADER:], record[:_RECORD_HEADER])
         except InvalidTag:
             raise SSL.Error("the peer sent a record that cannot be decrypted") from None
-        return padded.rstrip(b"\0")
+        if not (plaintext := padded.rstrip(b"\0")):
+            raise SSL.Error("the peer sent a record without a content type")
+        return plaintext
 
     def _check_messages(self, fragment: bytes) -> None:
         """Check the handshake messages that a fragment completes. OpenSSL limits the size of an incomplete one."""
@@ -131,6 +134,9 @@ class ScreenedConnection(SSL.Connection):
         while len(self._messages) >= (size := _MESSAGE_HEADER + int.from_bytes(self._messages[1:_MESSAGE_HEADER])):
             kind, body = self._messages[0], bytes(self._messages[_MESSAGE_HEADER:size])
             del self._messages[:size]
+            # With early data, OpenSSL skips records that it cannot read, and so could act on other records than we saw.
+            if kind == _CLIENT_HELLO and _offers_early_data(body):
+                raise SSL.Error("early data is not accepted")
             if kind == _COMPRESSED_CERTIFICATE:
                 raise SSL.Error("compressed certificates are not accepted")
             if kind == _CERTIFICATE:
@@ -145,6 +151,19 @@ class ScreenedConnection(SSL.Connection):
 def _expand_label(secret: bytes, digest: hashes.HashAlgorithm, label: bytes, size: int) -> bytes:
     """Compute HKDF-Expand-Label with an empty context (RFC 8446, 7.1)."""
     return HKDFExpand(digest, size, size.to_bytes(2) + bytes([len(label)]) + label + b"\0").derive(secret)
+
+
+def _offers_early_data(hello: bytes) -> bool:
+    """Return whether a ClientHello has the `early_data` extension (RFC 8446, 4.1.2)."""
+    at = 2 + 32  # Version and random.
+    for width in (1, 2, 1):  # Session ID, cipher suites and compression methods.
+        at += width + int.from_bytes(hello[at : at + width])
+    at += 2
+    while at < len(hello):
+        if int.from_bytes(hello[at : at + 2]) == _EARLY_DATA:
+            return True
+        at += 4 + int.from_bytes(hello[at + 2 : at + 4])
+    return False
 
 
 def _is_expensive(body: bytes, *, is_tls13: bool) -> bool:

@@ -22,6 +22,7 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.members.peers import dial
 from lxdnode.node.tls import keypair
+from lxdnode.node.tls.chain_limits import ScreenedConnection
 from lxdnode.node.tls.fingerprint import fingerprint_of
 from lxdnode.node.tls.stream import TLSStream
 
@@ -258,3 +259,21 @@ async def test_image_server_certificate_may_have_hundreds_of_names(version: int)
     async with serving(context_presenting([], version, first)) as port:
         pin = fingerprint_of(first.public_bytes(Encoding.DER))
         await trio.aclose_forcefully(await http_client.connect_tls("127.0.0.1", port, pin))
+
+
+@pytest.mark.parametrize(("early_data", "message"), [(True, "early data is not accepted"), (False, "^$")])
+def test_client_hello_with_early_data_is_refused(early_data: bool, message: str) -> None:
+    """With early data OpenSSL skips unreadable records, which would hide the real chain from the screening."""
+
+    def vector(width: int, content: bytes) -> bytes:
+        return len(content).to_bytes(width) + content
+
+    share = b"\0\x1d" + vector(2, b"\x09" + bytes(31))
+    extensions = {43: vector(1, b"\3\4"), 10: vector(2, b"\0\x1d"), 13: vector(2, b"\5\3"), 51: vector(2, share)}
+    extensions |= {42: b""} if early_data else {}
+    encoded = b"".join(kind.to_bytes(2) + vector(2, value) for kind, value in extensions.items())
+    hello = b"\3\3" + bytes(32) + vector(1, b"") + vector(2, b"\x13\1") + vector(1, b"\0") + vector(2, encoded)
+    connection = ScreenedConnection(make_context(keypair.generate()), is_client=False)
+    connection.feed(b"\x16\3\1" + vector(2, b"\1" + vector(3, hello)))
+    with pytest.raises(SSL.Error if early_data else SSL.WantReadError, match=message):
+        connection.handshake()
