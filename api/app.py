@@ -12,6 +12,7 @@ from quart.wrappers import BaseRequestWebsocket, Request, Response
 from quart_trio import QuartTrio
 from quart_trio.wrappers import TrioResponse
 from werkzeug.exceptions import HTTPException, InternalServerError, MethodNotAllowed, NotFound
+from werkzeug.routing import WebsocketMismatch
 
 from lxdnode.api import responses, routes
 from lxdnode.api.auth import RequestLimiter, authorize
@@ -258,6 +259,8 @@ async def _handle_http_error(error: HTTPException) -> Any:
     """Convert an error raised by Quart or Werkzeug to LXD's error format."""
     if isinstance(error, InternalServerError) and isinstance(error.original_exception, Exception):
         return await _handle_error(error.original_exception)
+    if isinstance(error, WebsocketMismatch):
+        return responses.error(400, "This endpoint requires a websocket")
     message = "not found" if isinstance(error, NotFound) else error.description or error.name
     return responses.error(error.code or 500, message)
 

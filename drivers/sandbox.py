@@ -84,7 +84,7 @@ async def run(
         writes: Paths to mount read-write.
         stdin: File descriptor for input.
         stdout: File descriptor for output.
-        has_proc: If false, /proc reveals nothing about the host and `lchmod` has no effect.
+        has_proc: Mount /proc, which reveals facts about the host. Without it, glibc cannot `lchmod`.
 
     Raises:
         DriverError: The command failed.

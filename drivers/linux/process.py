@@ -155,9 +155,9 @@ def shares_host_namespaces(pid: int, other: int) -> bool:
 
 
 def waits_for_parent(init: int, parent_pid: int) -> bool:
-    """Return whether an exiting init is stuck until its parent, `parent_pid`, reaps something else.
+    """Return whether init cannot finish exiting until `parent_pid` reaps another child or a traced thread.
 
-    That is either a second child or a thread that made the parent its tracer. Blocks while init is inside `execve`.
+    Blocks while init is inside `execve`.
     """
     try:
         threads = list(Path(f"/proc/{init}/task").iterdir())

@@ -97,7 +97,7 @@ class ClusterLeave:
                 raise Invalid("This server is not in a cluster")
             if not self._node.store.exclusion_reason:
                 name = member_db.name_of(self._node.store.view(), self._node.member)
-                raise Invalid(f"This server is a member of its cluster: remove it (lxd-node cluster remove {name})")
+                raise Invalid(f"This server is still a cluster member. Run lxd-node cluster remove {name} first")
             await self._become_standalone()
 
     async def _local_data(self) -> list[str]:

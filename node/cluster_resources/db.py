@@ -198,7 +198,7 @@ def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
 
 
 def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: int | None) -> None:
-    """Drop the state of a member that has removed a resource, and of members that left the cluster.
+    """Remove a member's status from a network or pool, together with the status of former members.
 
     The record is deleted when no member state remains.
     """

@@ -153,7 +153,7 @@ class RevocableStream(StreamWrapper):
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         data = await self._stream.receive_some(max_bytes)
         if self._is_revoked():
-            raise trio.BrokenResourceError("the peer's key is no longer valid for that member")
+            raise trio.BrokenResourceError("the member's certificate was replaced or revoked")
         return data
 
 

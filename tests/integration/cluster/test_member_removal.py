@@ -186,7 +186,7 @@ def test_leaving_member_keeps_unfinished_move_from_lost_member(three: Cluster) -
 
 def test_member_cannot_leave_without_removal(three: Cluster) -> None:
     three[1].post("/1.0/containers?target=m3", {"name": "precious", "source": {"type": "none"}})
-    with pytest.raises(ApiError, match=r"a member of its cluster: remove it \(lxd-node cluster remove m3\)"):
+    with pytest.raises(ApiError, match="still a cluster member. Run lxd-node cluster remove m3 first"):
         three[3].put("/1.0/cluster", {"enabled": False})
     assert (three[3].directory / "storage-pools/default/containers/precious").is_dir()
 
