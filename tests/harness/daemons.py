@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -42,6 +43,11 @@ class UnixConnection(HTTPConnection):
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
         self.sock.connect(self._path)
+
+
+def short_name(path: Path) -> str:
+    """Derive a directory name from a test's `tmp_path` that is short enough for the path of a Unix socket."""
+    return f"{zlib.crc32(bytes(path)):08x}"
 
 
 def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.servers import PREFIX
 
 
@@ -44,7 +44,7 @@ def votes(member: Daemon) -> list[bool]:
 @pytest.fixture
 def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three voters, created anew for each test."""
-    made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "c")
+    made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "c")
     try:
         made.start().form()
         within(15, "all three vote", lambda: len(voters(made[1])) == 3)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.node.tls import keypair
-from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.daemons import Cluster, Daemon, short_name, within
 from tests.harness.legacy_shared_key import OLDER
 from tests.harness.servers import POOL, PREFIX, host_of
 
@@ -71,7 +71,7 @@ with suppress(OSError):
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A just-upgraded first member, which cannot replace its key because the second is offline."""
-    made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "k")
+    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "k")
     first, program = made[1], made[1].program
     first.program = [sys.executable, "-c", OLDER]
     try:

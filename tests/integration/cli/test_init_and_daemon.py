@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
+from tests.harness.daemons import PASSWORD, Cluster, Daemon, short_name, within
 
 pytestmark = pytest.mark.real_exec
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.real_exec
 @pytest.fixture
 def servers(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Two uninitialized servers."""
-    made = Cluster(directory / tmp_path.name[-8:], 2, f"lxdc{os.getpid() % 1000}", "10.97.0")
+    made = Cluster(directory / short_name(tmp_path), 2, f"lxdc{os.getpid() % 1000}", "10.97.0")
     try:
         yield made.start()
     finally:

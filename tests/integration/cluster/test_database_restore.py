@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
 _WAITING = """
@@ -36,7 +36,7 @@ _EMPTY = {"name": "work", "source": {"type": "none"}}
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A one-member cluster whose storage operations can be paused, and a server to join it."""
-    made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "s")
+    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "s")
     made[1].program = [sys.executable, "-c", _WAITING]
     try:
         made.start()[1].bootstrap(storage_pools=[POOL], profiles=[ROOT_ALONE])

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, short_name, within
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
@@ -74,7 +74,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     is closed. `unsynced` fails the sync of the database exchange. `key-fails` fails the key replacement. `emptied`
     pauses a leaving member.
     """
-    made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
+    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "j")
     for member in made.members:
         member.program = [sys.executable, "-c", _PROGRAM]
     try:

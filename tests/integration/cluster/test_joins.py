@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
 from tests.harness.membership import join_at_once, names, votes
 from tests.harness.servers import POOL, host_of
 
@@ -32,13 +32,13 @@ def founded(directory: Path, count: int) -> Iterator[Cluster]:
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A one-member cluster and a server to join it."""
-    yield from founded(directory / tmp_path.name[-8:], 2)
+    yield from founded(directory / short_name(tmp_path), 2)
 
 
 @pytest.fixture
 def eleven(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A one-member cluster and ten servers to join it."""
-    yield from founded(directory / tmp_path.name[-8:], 11)
+    yield from founded(directory / short_name(tmp_path), 11)
 
 
 def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
@@ -78,7 +78,7 @@ def test_member_removes_itself(two: Cluster) -> None:
 
 
 def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path) -> None:
-    made = Cluster(directory / tmp_path.name[-8:], 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    made = Cluster(directory / short_name(tmp_path), 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
     try:
         first, _, third = made.start().form().members
 

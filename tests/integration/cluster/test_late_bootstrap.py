@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Cluster
+from tests.harness.daemons import Cluster, short_name
 from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
 
 
 def test_member_keeps_cluster_key_after_restart(directory: Path, tmp_path: Path) -> None:
-    two = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "l", "10.92.8")
+    two = Cluster(directory / short_name(tmp_path), 2, PREFIX + "l", "10.92.8")
     try:
         two.start()
         for number in range(20):

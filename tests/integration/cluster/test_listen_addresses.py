@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
 from tests.harness.namespaces import run
 from tests.harness.servers import POOL, host_of
 
@@ -23,7 +23,7 @@ def internal_address(member: Daemon) -> str:
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Two servers with a second, internal network. The first is a one-member cluster that uses it."""
-    made = Cluster(directory / tmp_path.name[-8:], 2, f"lxda{os.getpid() % 1000}", "10.101.0")
+    made = Cluster(directory / short_name(tmp_path), 2, f"lxda{os.getpid() % 1000}", "10.101.0")
     try:
         made.start()
         for member in made.members:

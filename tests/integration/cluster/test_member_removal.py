@@ -17,7 +17,7 @@ from macaroonbakery import bakery, checkers
 from tests.harness.candid_login import ask, cookie
 from tests.harness.crash.points import ROOT as SOURCES
 from tests.harness.crash.points import enable_tracing, is_dead, restart_if_crashed, set_crash_point
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.fakes import maas
 from tests.harness.images import unique_image
 from tests.harness.servers import PREFIX, host_of
@@ -63,7 +63,7 @@ cli.main()
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three voters with a pool and no network."""
-    made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "l", "10.92.8")
+    made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "l", "10.92.8")
     try:
         made.start().form(
             storage_pools=[{"name": "default", "driver": "dir"}],

@@ -16,7 +16,7 @@ import pytest
 
 from tests.harness.crash.points import ROOT as SOURCES
 from tests.harness.crash.points import enable_tracing, is_dead, set_crash_point
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.servers import BRIDGE, POOL, PROFILE, ROOT_ALONE
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def five(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Five members, three of them voters."""
-    made = Cluster(directory / tmp_path.name[-8:], 5, f"lxdr{os.getpid() % 1000}", "10.98.0")
+    made = Cluster(directory / short_name(tmp_path), 5, f"lxdr{os.getpid() % 1000}", "10.98.0")
     try:
         yield made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE])
     finally:
@@ -79,7 +79,7 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
 
 def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_path: Path) -> None:
     """It would have quorum on its own."""
-    made = Cluster(directory / tmp_path.name[-8:], 2, f"lxdt{os.getpid() % 1000}", "10.96.0")
+    made = Cluster(directory / short_name(tmp_path), 2, f"lxdt{os.getpid() % 1000}", "10.96.0")
     try:
         old, survivor = made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]).members
         for member in old, survivor:
@@ -107,7 +107,7 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
 
 def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_path: Path) -> None:
     """A failing server dies while it is being evacuated, so the received copy is the only one."""
-    made = Cluster(directory / tmp_path.name[-8:], 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
+    made = Cluster(directory / short_name(tmp_path), 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
     source = "node/instances/moves/manager.py"
     lines = (SOURCES / source).read_text().splitlines()
     last = max(number for number, line in enumerate(lines, 1) if "await self._commit_move(id, request)" in line)
@@ -217,7 +217,7 @@ def test_commit_during_recovery_rewrite_is_not_lost(
 
 def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Path, tmp_path: Path) -> None:
     """It was offline when the newer member joined, so its log is shorter."""
-    made = Cluster(directory / tmp_path.name[-8:], 4, f"lxdn{os.getpid() % 1000}", "10.97.0")
+    made = Cluster(directory / short_name(tmp_path), 4, f"lxdn{os.getpid() % 1000}", "10.97.0")
     members, newer = made.members, made.members[3]
     try:
         made.start().members = members[:3]
@@ -246,7 +246,7 @@ def _with_three_voters(cluster: Cluster) -> list[dict[str, Any]] | None:
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     """A standalone server with a pool, a bridge and the default profile."""
-    made = Cluster(directory / tmp_path.name[-8:], 1, f"lxdb{os.getpid() % 1000}", "10.99.0")
+    made = Cluster(directory / short_name(tmp_path), 1, f"lxdb{os.getpid() % 1000}", "10.99.0")
     try:
         member = made.start()[1]
         member.post("/1.0/storage-pools", POOL)

@@ -17,7 +17,7 @@ from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness import versions
 from tests.harness.crash.disk_faults import damage
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
 from tests.harness.servers import POOL
 from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
 
@@ -70,7 +70,7 @@ def old_three(directory: Path, released: Path) -> Iterator[Cluster]:
 @pytest.fixture
 def mixed(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members, of which the first has been upgraded."""
-    for made in founded(directory / tmp_path.name[-8:], released, 3):
+    for made in founded(directory / short_name(tmp_path), released, 3):
         change_to(ROOT, made[1])
         yield made
 

@@ -13,7 +13,7 @@ from lxdnode.node.storage import records
 from lxdnode.node.storage.volumes import _RENAMES, _RenameIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, short_name
 from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ READ_ONLY = 'mount --bind -o ro "$0" "$0" && exec "$@"'
 @pytest.fixture
 def dead(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     """A member with the container `c1`, whose daemon was killed."""
-    made = Cluster(directory / tmp_path.name[-8:], 1, PREFIX + "l", "10.92.8")
+    made = Cluster(directory / short_name(tmp_path), 1, PREFIX + "l", "10.92.8")
     try:
         made.start().form(
             storage_pools=[{"name": "default", "driver": "dir"}],

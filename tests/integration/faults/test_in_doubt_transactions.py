@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.api_paths import VOLUMES
 from tests.harness.crash.quorum_loss import QUORUM_LAUNCHER, UNKNOWN, Scene
-from tests.harness.daemons import Cluster, within
+from tests.harness.daemons import Cluster, short_name, within
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
@@ -21,7 +21,7 @@ _OTHER = {"name": "other", "driver": "dir"}
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members with two pools, whose transactions can be paused."""
-    made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "u")
+    made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "u")
     for member in made.members:
         member.program = [sys.executable, "-c", QUORUM_LAUNCHER]
     try:

@@ -9,7 +9,7 @@ import pytest
 
 from lxdnode.node.tls import keypair
 from tests.harness.crash.disk_faults import fill
-from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.daemons import Cluster, Daemon, short_name, within
 from tests.harness.legacy_shared_key import OLDER
 from tests.harness.namespaces import run
 from tests.harness.servers import POOL, PREFIX
@@ -21,7 +21,7 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 @pytest.fixture
 def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     """A one-member cluster on a small disk, whose server key is still the cluster key."""
-    made = Cluster(directory / tmp_path.name[-8:], 1, PREFIX + "f")
+    made = Cluster(directory / short_name(tmp_path), 1, PREFIX + "f")
     first, program = made[1], made[1].program
     first.directory.mkdir(mode=0o711, parents=True)
     run("mount", "-t", "tmpfs", "-o", "size=32m", "keys", str(first.directory))

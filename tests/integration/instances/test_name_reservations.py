@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
@@ -41,7 +41,7 @@ Held = Callable[[str, str, object], Callable[[], object]]
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members with the btrfs pool `fast` and `stays` on m2. A file DIRECTORY.STEP pauses a step."""
-    for cluster in cluster_with_program(_LONG, directory / tmp_path.name[-8:], "n"):
+    for cluster in cluster_with_program(_LONG, directory / short_name(tmp_path), "n"):
         for member in cluster.members:
             body = {"name": "fast", "driver": "btrfs", "config": {"size": "256MiB"}}
             cluster[1].post(f"/1.0/storage-pools?target={member.name}", body)

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Cluster, Daemon
+from tests.harness.daemons import Cluster, Daemon, short_name
 from tests.harness.servers import BRIDGE, POOL, PROFILE
 
 
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path, image: bytes) -> Iterator[Daemon]:
     """A server with an image and a database backup taken before any container existed."""
-    made = Cluster(directory / tmp_path.name[-8:], 1, f"lxda{os.getpid() % 1000}", "10.99.0")
+    made = Cluster(directory / short_name(tmp_path), 1, f"lxda{os.getpid() % 1000}", "10.99.0")
     try:
         member = made.start()[1]
         member.post("/1.0/storage-pools", POOL)
