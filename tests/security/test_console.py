@@ -49,7 +49,8 @@ def flood(guest: Guest, monitor: int) -> Client:
 
 
 def is_writing(pid: int) -> bool:
-    return Path(f"/proc/{pid}/wchan").read_text() == "wait_woken"
+    """Return whether a monitor waits to write: liblxc 5 blocks in write(2), liblxc 6 in poll(2)."""
+    return Path(f"/proc/{pid}/wchan").read_text().startswith(("wait_woken", "do_sys_poll", "poll_schedule_timeout"))
 
 
 def test_full_console_does_not_block_after_client_disconnects(guest: Guest, monitor: int) -> None:

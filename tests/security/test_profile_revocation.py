@@ -51,7 +51,7 @@ def starts_a_proxy(guest: Guest) -> bool:
     assert guest.server.process is not None
     with suppress(OSError):
         for children in Path(f"/proc/{guest.server.process.pid}/task").glob("*/children"):
-            if any(b"forwarder" in Path("/proc", pid, "cmdline").read_bytes() for pid in children.read_text().split()):
+            if any(b"forkproxy" in Path("/proc", pid, "cmdline").read_bytes() for pid in children.read_text().split()):
                 return True
     return False
 
