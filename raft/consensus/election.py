@@ -116,7 +116,7 @@ class Election:
         """Grant a pre-vote if no leader is alive and the candidate's log is up to date. Changes no state."""
         if message["term"] < self._core.term:
             self._send(member, {"type": "stale", "term": self._core.term})
-        elif self._guard.is_resyncing and "who_forgot_elects_nobody" not in self._disabled_checks:
+        elif self._guard.is_resyncing and "withhold_vote_during_resync" not in self._disabled_checks:
             return
         elif not self._journal.vote_is_durable:
             return  # Replies would queue behind the disk and be sent together, so all candidates would start at once.

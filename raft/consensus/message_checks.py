@@ -146,7 +146,7 @@ MessageCheck = Callable[[MessageChecker, float, int, Message], Message | None]
 # Checks for all messages.
 
 
-def old_terms_are_answered(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def reject_stale_term(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Reject a message from an older term and tell the sender, so that a deposed leader steps down (Raft, 5.1)."""
     if message["term"] >= guard.core.term:
         return message
@@ -155,7 +155,7 @@ def old_terms_are_answered(guard: MessageChecker, now: float, member: int, messa
     return None
 
 
-def newer_terms_are_adopted(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def adopt_newer_term(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Adopt a newer term seen in any message (Raft, 5.1). pysyncobj does so for only two message types."""
     if message["term"] > guard.core.term and message["type"] not in ("request_vote", "append_entries"):
         if member in guard.journal.members:
@@ -167,7 +167,7 @@ def newer_terms_are_adopted(guard: MessageChecker, now: float, member: int, mess
 # Checks for AppendEntries.
 
 
-def matching_entries_stay(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def keep_matching_entries(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Rewrite an AppendEntries message so that only conflicting log entries are truncated (Raft, 5.3).
 
     pysyncobj truncates everything after prevLogIdx. Entries already in the local log are therefore removed from the
@@ -195,7 +195,9 @@ def matching_entries_stay(guard: MessageChecker, now: float, member: int, messag
 # Checks for votes.
 
 
-def strangers_must_be_ahead(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def require_newer_log_from_non_member(
+    guard: MessageChecker, now: float, member: int, message: Message
+) -> Message | None:
     """Accept a vote request from a non-member only if its log is ahead of the local log.
 
     The candidate may have joined in entries that this member lacks, and may need its vote (Raft dissertation, 4.1).
@@ -206,7 +208,7 @@ def strangers_must_be_ahead(guard: MessageChecker, now: float, member: int, mess
     return message if is_ahead or member in guard.journal.members else None
 
 
-def who_forgot_elects_nobody(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def withhold_vote_during_resync(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Drop vote requests while this member is resynchronizing a lost Raft log.
 
     Otherwise members that lost their logs could elect a leader that lacks committed entries (raft/DESIGN.md).
@@ -214,14 +216,16 @@ def who_forgot_elects_nobody(guard: MessageChecker, now: float, member: int, mes
     return None if guard.is_resyncing else message
 
 
-def live_leaders_are_kept(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def withhold_vote_while_leader_is_alive(
+    guard: MessageChecker, now: float, member: int, message: Message
+) -> Message | None:
     """Drop vote requests while the leader is alive, except in a leadership transfer (Raft dissertation, 4.2.3)."""
     if message.get("transfer"):
         return message
     return None if guard.core.is_leader or now - guard.heard_at < ELECTION_MIN else message
 
 
-def lost_votes_are_repeated(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def repeat_granted_vote(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Resend the vote if the candidate that received it asks again in the same term (Raft, 5.2)."""
     journal = guard.journal
     if message["term"] != guard.core.term or journal.vote != member or guard.core.is_leader:
@@ -230,12 +234,12 @@ def lost_votes_are_repeated(guard: MessageChecker, now: float, member: int, mess
     return None
 
 
-def voters_elect(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def count_only_voters(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Count a vote only if it comes from a voter in the local membership configuration."""
     return message if member in guard.journal.members.voters else None
 
 
-def votes_count_once(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def drop_duplicate_votes(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Drop duplicate votes, because pysyncobj counts messages rather than members."""
     votes = guard.votes_of(message["term"])
     if member in votes:
@@ -247,17 +251,19 @@ def votes_count_once(guard: MessageChecker, now: float, member: int, message: Me
 # Checks for AppendEntries responses.
 
 
-def followers_are_members(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def drop_responses_of_removed_members(
+    guard: MessageChecker, now: float, member: int, message: Message
+) -> Message | None:
     """Drop AppendEntries responses from removed members, on which pysyncobj would raise KeyError."""
     return message if member in guard.journal.members else None
 
 
-def answers_are_of_this_log(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def drop_responses_beyond_log(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Drop AppendEntries responses that refer to entries beyond the end of the leader's log."""
     return message if message["next_node_idx"] - 1 <= guard.journal.last else None
 
 
-def refusals_count_once(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def drop_duplicate_rejections(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Resend entries only once when a follower rejects several pipelined AppendEntries messages.
 
     The first rejection starts a new round, and rejections from earlier rounds do not trigger another resend.
@@ -271,7 +277,7 @@ def refusals_count_once(guard: MessageChecker, now: float, member: int, message:
     return message
 
 
-def lost_entries_are_sent_again(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
+def resend_lost_entries(guard: MessageChecker, now: float, member: int, message: Message) -> Message | None:
     """Lower a follower's match index when it rejects entries that it had acknowledged.
 
     This happens when its database or synced data was lost. The entries would otherwise never be resent. Entries already
@@ -282,13 +288,13 @@ def lost_entries_are_sent_again(guard: MessageChecker, now: float, member: int, 
     return message
 
 
-def next_never_back_by_ack(guard: MessageChecker, member: int, message: Message, before: int) -> None:
+def keep_next_index_on_ack(guard: MessageChecker, member: int, message: Message, before: int) -> None:
     """Keep an acknowledgement from lowering the next index, which would resend pipelined entries."""
     if message["success"]:
         guard.core.set_next_ahead(member, max(before, guard.core.match_index(member) + 1))
 
 
-def next_never_up_by_reset(guard: MessageChecker, member: int, message: Message, before: int) -> None:
+def limit_next_index_on_rejection(guard: MessageChecker, member: int, message: Message, before: int) -> None:
     """Keep a rejection from raising the next index.
 
     A later pipelined rejection may name a higher index, and following it would skip the conflicting entries.
@@ -297,14 +303,24 @@ def next_never_up_by_reset(guard: MessageChecker, member: int, message: Message,
         guard.core.set_next(member, max(guard.core.match_index(member) + 1, min(before, message["next_node_idx"])))
 
 
-_ALL: tuple[MessageCheck, ...] = (old_terms_are_answered, newer_terms_are_adopted)
+_ALL: tuple[MessageCheck, ...] = (reject_stale_term, adopt_newer_term)
 _CHECKS: dict[str, tuple[MessageCheck, ...]] = {
-    "append_entries": (matching_entries_stay,),
-    "request_vote": (strangers_must_be_ahead, who_forgot_elects_nobody, live_leaders_are_kept, lost_votes_are_repeated),
-    "response_vote": (voters_elect, votes_count_once),
-    "next_node_idx": (followers_are_members, answers_are_of_this_log, refusals_count_once, lost_entries_are_sent_again),
+    "append_entries": (keep_matching_entries,),
+    "request_vote": (
+        require_newer_log_from_non_member,
+        withhold_vote_during_resync,
+        withhold_vote_while_leader_is_alive,
+        repeat_granted_vote,
+    ),
+    "response_vote": (count_only_voters, drop_duplicate_votes),
+    "next_node_idx": (
+        drop_responses_of_removed_members,
+        drop_responses_beyond_log,
+        drop_duplicate_rejections,
+        resend_lost_entries,
+    ),
 }
 
-_AFTER_ANSWERS = (next_never_back_by_ack, next_never_up_by_reset)
+_AFTER_ANSWERS = (keep_next_index_on_ack, limit_next_index_on_rejection)
 NAMES = tuple(check.__name__ for rules in (_ALL, *_CHECKS.values(), _AFTER_ANSWERS) for check in rules)
 """Names of all checks, by which tests can disable them."""

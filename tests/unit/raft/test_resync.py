@@ -117,7 +117,7 @@ def test_leader_resends_acknowledged_entries_after_reset(member: int) -> None:
 
 def test_entries_are_not_resent_without_reset_rule() -> None:
     with pytest.raises(AssertionError):
-        _a_member_begins_anew(4, off=("lost_entries_are_sent_again",))
+        _a_member_begins_anew(4, off=("resend_lost_entries",))
 
 
 def _replaced_and_forgotten(off: tuple[str, ...] = ()) -> None:
@@ -151,7 +151,7 @@ def test_resyncing_member_does_not_elect_replaced_voter() -> None:
 
 def test_split_brain_occurs_if_resyncing_member_votes() -> None:
     with pytest.raises(InvariantViolation, match="lacks committed entry"):
-        _replaced_and_forgotten(off=("who_forgot_elects_nobody",))
+        _replaced_and_forgotten(off=("withhold_vote_during_resync",))
 
 
 def test_corrupt_leader_snapshot_is_rewritten() -> None:

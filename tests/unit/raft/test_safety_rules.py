@@ -42,8 +42,8 @@ def _follow(lone: ScriptedMember, leader: int, term: int, last: int, commit: int
 # Terms (Raft paper 5.1)
 
 
-@needs("old_terms_are_answered")
-def a_deposed_leader_is_told_of_the_newer_term(off: Collection[str]) -> None:
+@needs("reject_stale_term")
+def deposed_leader_learns_newer_term(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     _follow(lone, 2, 5, 4)
     lone.append(3, 4, [entry(5, 3)], term=3)
@@ -51,16 +51,16 @@ def a_deposed_leader_is_told_of_the_newer_term(off: Collection[str]) -> None:
     assert lone.sent("stale", to=3) == [{"type": "stale", "term": 5}]
 
 
-@needs("old_terms_are_answered")
-def answers_to_an_older_leadership_count_for_nothing(off: Collection[str]) -> None:
+@needs("reject_stale_term")
+def stale_term_responses_are_ignored(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.elect()
     lone.acknowledge(2, lone.driver.journal.last, term=lone.driver.core.term - 1)
     assert not lone.driver.core.has_committed_in_term, "committed by an answer of an older term"
 
 
-@needs("newer_terms_are_adopted")
-def a_leader_steps_down_when_it_hears_of_a_newer_term(off: Collection[str]) -> None:
+@needs("adopt_newer_term")
+def leader_steps_down_on_newer_term(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.lead()
     lone.receive(2, "stale", term=lone.driver.core.term + 3)
@@ -70,8 +70,8 @@ def a_leader_steps_down_when_it_hears_of_a_newer_term(off: Collection[str]) -> N
 # AppendEntries (Raft paper 5.3, 7)
 
 
-@needs("matching_entries_stay")
-def an_append_that_is_sent_again_cuts_nothing(off: Collection[str]) -> None:
+@needs("keep_matching_entries")
+def repeated_append_truncates_nothing(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     _follow(lone, 2, 3, 10)
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 11
@@ -79,8 +79,8 @@ def an_append_that_is_sent_again_cuts_nothing(off: Collection[str]) -> None:
     assert lone.driver.journal.last == 10, "entries were acknowledged and are gone"
 
 
-@needs("matching_entries_stay")
-def entries_that_contradict_the_leader_are_cut(off: Collection[str]) -> None:
+@needs("keep_matching_entries")
+def conflicting_entries_are_truncated(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     _follow(lone, 2, 3, 10, commit=5)
     lone.append(3, 5, [entry(6, 3), entry(7, 3), entry(8, 4)], term=4)
@@ -127,7 +127,7 @@ def _ask_for_vote(lone: ScriptedMember, member: int, **fields: object) -> None:
 
 
 @needs("votes_are_durable")
-def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:
+def vote_is_sent_after_fsync(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.worker.held = True
     _ask_for_vote(lone, 2)
@@ -137,8 +137,8 @@ def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:
     assert lone.sent("response_vote", to=2)
 
 
-@needs("strangers_must_be_ahead")
-def a_stranger_that_knows_no_more_gets_no_vote(off: Collection[str]) -> None:
+@needs("require_newer_log_from_non_member")
+def non_member_without_newer_log_gets_no_vote(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.driver.set_connected(9, up=True)
     _ask_for_vote(lone, 9, last_log_index=lone.driver.journal.last, last_log_term=lone.driver.journal.last_term)
@@ -146,8 +146,8 @@ def a_stranger_that_knows_no_more_gets_no_vote(off: Collection[str]) -> None:
     assert lone.driver.core.term == 1
 
 
-@needs("who_forgot_elects_nobody")
-def an_empty_log_does_not_judge_who_is_new_enough(off: Collection[str]) -> None:
+@needs("withhold_vote_during_resync")
+def member_with_lost_log_does_not_vote(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off, lost_term=4, copy_until=50)
     lone.append(2, 1, [(pack([], SCHEMA_VERSION, Members((2, 3, 4), (1,))), 2, 1)], term=4)
     lone.wait(2)
@@ -156,15 +156,15 @@ def an_empty_log_does_not_judge_who_is_new_enough(off: Collection[str]) -> None:
     assert not lone.sent("prevote_ok") + lone.sent("response_vote")
 
 
-@needs("live_leaders_are_kept")
-def a_follower_that_hears_its_leader_does_not_vote(off: Collection[str]) -> None:
+@needs("withhold_vote_while_leader_is_alive")
+def follower_with_live_leader_does_not_vote(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     _follow(lone, 2, 3, 4)
     _ask_for_vote(lone, 3)
     assert lone.driver.core.term == 3
 
 
-@needs("lost_votes_are_repeated")
+@needs("repeat_granted_vote")
 def the_same_candidate_gets_its_vote_again(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     _ask_for_vote(lone, 2, term=7)
@@ -182,15 +182,15 @@ def _stand(lone: ScriptedMember, *backers: int) -> None:
     assert lone.sent("request_vote")
 
 
-@needs("voters_elect")
-def the_vote_of_a_stranger_does_not_count(off: Collection[str]) -> None:
+@needs("count_only_voters")
+def non_member_vote_does_not_count(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     _stand(lone, 2)
     lone.receive(9, "response_vote")
     assert not lone.driver.core.is_leader
 
 
-@needs("voters_elect")
+@needs("count_only_voters")
 def the_vote_of_a_learner_does_not_count(off: Collection[str]) -> None:
     lone = ScriptedMember(voters=(1, 2, 3), learners=(4,), off=off)
     _stand(lone, 2)
@@ -198,7 +198,7 @@ def the_vote_of_a_learner_does_not_count(off: Collection[str]) -> None:
     assert not lone.driver.core.is_leader
 
 
-@needs("votes_count_once")
+@needs("drop_duplicate_votes")
 def one_voter_counts_once(off: Collection[str]) -> None:
     lone = ScriptedMember(voters=(1, 2, 3, 4, 5), off=off)
     _stand(lone, 2, 3)
@@ -208,7 +208,7 @@ def one_voter_counts_once(off: Collection[str]) -> None:
 
 
 @needs("pre_vote")
-def who_reaches_nobody_does_not_raise_the_term(off: Collection[str]) -> None:
+def isolated_member_does_not_raise_term(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.wait(10)
     assert lone.driver.core.term == 1
@@ -217,15 +217,15 @@ def who_reaches_nobody_does_not_raise_the_term(off: Collection[str]) -> None:
 # AppendEntries responses
 
 
-@needs("followers_are_members")
-def the_answer_of_a_removed_member_does_no_harm(off: Collection[str]) -> None:
+@needs("drop_responses_of_removed_members")
+def removed_member_response_is_ignored(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.lead()
     lone.acknowledge(9, 3)
 
 
-@needs("answers_are_of_this_log")
-def nobody_acknowledges_what_the_leader_does_not_have(off: Collection[str]) -> None:
+@needs("drop_responses_beyond_log")
+def ack_beyond_leader_log_is_ignored(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.lead()
     lone.acknowledge(2, 50)
@@ -233,8 +233,8 @@ def nobody_acknowledges_what_the_leader_does_not_have(off: Collection[str]) -> N
     assert not lone.results, "committed by an answer that came before the entry"
 
 
-@needs("next_never_back_by_ack")
-def what_is_in_flight_is_not_sent_again(off: Collection[str]) -> None:
+@needs("keep_next_index_on_ack")
+def inflight_entries_are_not_resent(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.lead()
     first = lone.driver.journal.last + 1
@@ -246,8 +246,8 @@ def what_is_in_flight_is_not_sent_again(off: Collection[str]) -> None:
     assert sorted(sent) == sorted(set(sent))
 
 
-@needs("next_never_up_by_reset")
-def of_two_refusals_the_lower_is_followed(off: Collection[str]) -> None:
+@needs("limit_next_index_on_rejection")
+def lower_of_two_rejections_wins(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.elect()
     core = lone.driver.core
@@ -259,8 +259,8 @@ def of_two_refusals_the_lower_is_followed(off: Collection[str]) -> None:
     assert core.next_index(2) == 4
 
 
-@needs("refusals_count_once")
-def entries_go_again_only_when_their_last_copy_is_refused(off: Collection[str]) -> None:
+@needs("drop_duplicate_rejections")
+def entries_are_resent_only_after_latest_rejection(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.elect()
     for round_, copies in (0, 1), (0, 1), (1, 2):
@@ -326,7 +326,7 @@ def breaks_without(owner: type | object, name: str, replacement: object) -> Call
 
 
 @breaks_without(RawNode, "_compensate_for_lag", lambda driver, now: None)
-def who_was_stopped_blames_nobody() -> None:
+def paused_member_does_not_suspect_peers() -> None:
     lone = ScriptedMember()
     lone.lead()
     lone.step(3.0)
@@ -346,7 +346,7 @@ def a_leader_without_followers_answers_no_read() -> None:
 
 
 @breaks_without(Consensus, "has_committed_in_term", property(lambda core: core.is_leader))
-def a_new_leader_knows_what_is_committed_only_after_an_entry_of_its_own() -> None:
+def new_leader_reads_after_committing_in_its_term() -> None:
     lone = ScriptedMember()
     lone.elect()
     lone.results = []

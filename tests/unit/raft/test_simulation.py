@@ -13,7 +13,7 @@ from tests.harness.raft.simulation import InvariantViolation, Simulation
 from tests.harness.raft.transactions import increment_counter
 
 QUICK, ALL = 6, 60
-NEEDED = ("matching_entries_stay", "reads_are_confirmed", "acks_are_durable")
+NEEDED = ("keep_matching_entries", "reads_are_confirmed", "acks_are_durable")
 
 
 def _seeds(rule: str) -> range:
