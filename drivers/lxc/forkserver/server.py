@@ -20,10 +20,14 @@ import os
 import select
 import sys
 
-import _lxc as lxc
 import msgpack
 
 from lxdnode.drivers.lxc.forkserver import attach_checks, reset_process
+
+# The binding exports its own `lxc_config_parse_arch`, with another signature. If liblxc 6 were loaded as the binding's
+# dependency, it would call that function and give each container an uninitialized personality(2).
+ctypes.CDLL("liblxc.so.1")
+import _lxc as lxc  # noqa: E402
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -66,6 +66,14 @@ def test_launch_list_stop_and_delete(server: Daemon, name: str) -> None:
 
 
 @pytest.mark.extension("container_image_properties")
+def test_container_has_the_default_personality(server: Daemon, name: str) -> None:
+    """Regression: with liblxc 6 it was random, which could disable ASLR and broke systemd's services."""
+    server.lxc("launch", "bb", name)
+    init = server.get(f"/1.0/containers/{name}/state")["pid"]
+    assert Path(f"/proc/{init}/personality").read_text() == "00000000\n"
+    assert server.lxc("exec", name, "--", "cat", "/proc/self/personality").stdout == b"00000000\n"
+
+
 def test_image_properties_become_config_keys(server: Daemon, name: str, fingerprint: str) -> None:
     config = create(server, name)["config"]
     properties = server.get(f"/1.0/images/{fingerprint}")["properties"]
