@@ -222,7 +222,7 @@ def tarball(**texts: str) -> bytes:
         (tarball(other="x"), 400, r"^Backup is missing index\.yaml$"),
         (tarball(index_yaml="- a list"), 400, r"^Could not parse the backup's index\.yaml: "),
         (tarball(index_yaml="name: x"), 400, r"^Backup is missing backup\.yaml$"),
-        (tarball(index_yaml="name: x\noptimized: true\nbackend: lvm"), 400, "export .* without --optimized-storage$"),
+        (tarball(index_yaml="name: x\noptimized: true\nbackend: lvm"), 400, "Export .* without --optimized-storage$"),
         (
             tarball(index_yaml="name: x\npool: default", container__backup_yaml=DESCRIPTION),
             *(400, "container has no root file system"),
