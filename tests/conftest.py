@@ -35,7 +35,9 @@ _LONGEST_FIRST = ("integration/faults", "integration/cluster", "integration", "s
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--strict-skips", action="store_true", help="fail tests whose skip this host does not explain")
+    parser.addoption(
+        "--strict-skips", action="store_true", help="fail tests that are skipped unexpectedly on this host"
+    )
     parser.addoption("--results", type=Path, metavar="FILE", help="write the results for scripts/check to FILE")
 
 

@@ -48,10 +48,10 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/load", description=__doc__.split(":")[1].split("(")[0].strip())
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--creators", type=int, default=64)
-    parser.add_argument("--connections", type=float, default=50, help="new TLS connections a second")
-    parser.add_argument("--containers", type=int, default=200, help="in the lists")
-    parser.add_argument("--image", type=int, default=2048, metavar="MIB", help="size of the upload; 0: none")
-    parser.add_argument("--scratch", type=Path, default=Path("/tmp"), help="where state directories are made")
+    parser.add_argument("--connections", type=float, default=50, help="new TLS connections per second")
+    parser.add_argument("--containers", type=int, default=200, help="number of containers to list")
+    parser.add_argument("--image", type=int, default=2048, metavar="MIB", help="upload size; 0 disables the upload")
+    parser.add_argument("--scratch", type=Path, default=Path("/tmp"), help="parent of the state directories")
     return parser.parse_args()
 
 

@@ -19,7 +19,7 @@ def main() -> int:
     """Return 0 if no member's memory grew after the warm-up."""
     parser = argparse.ArgumentParser(prog="scripts/bench memory", description=__doc__)
     parser.add_argument("--minutes", type=int, default=35, help="(default: 35)")
-    parser.add_argument("--rate", type=float, default=20.0, help="writes a second (default: 20)")
+    parser.add_argument("--rate", type=float, default=20.0, help="writes per second (default: 20)")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="lxdn-memory-", dir="/tmp"))
     directory.chmod(0o711)

@@ -23,7 +23,7 @@ PATH = "/1.0/containers/c/files?path=/root"
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench migration")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--size", type=int, default=200, metavar="MIB", help="data of the container")
+    parser.add_argument("--size", type=int, default=200, metavar="MIB", help="size of the container's data")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="lxdn-migration-", dir="/tmp"))
     directory.chmod(0o711)

@@ -45,7 +45,7 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/bench storage")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--image", type=int, default=500, metavar="MIB", help="size of the large image")
-    parser.add_argument("--crowd", type=int, default=50, help="containers in the pool that is not empty")
+    parser.add_argument("--crowd", type=int, default=50, help="containers in the populated pool")
     return parser.parse_args()
 
 

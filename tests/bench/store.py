@@ -59,7 +59,7 @@ class Store:
     def leader(self) -> int:
         """Wait for a leader and return its index among the members."""
         found = lambda: [place + 1 for place in range(len(MEMBERS)) if self._ask(place, "leads")]  # noqa: E731
-        return int(within(30, "a member leads", found)[0]) - 1
+        return int(within(30, "a leader is elected", found)[0]) - 1
 
     def measure(self, place: int, clients: int, seconds: float) -> list[float]:
         took: list[float] = self._ask(place, f"measure {clients} {seconds} {SIZE}")
@@ -81,9 +81,9 @@ class Store:
 def main() -> int:
     """Return 0 if the performance targets are met."""
     parser = argparse.ArgumentParser(prog="scripts/bench store", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="the median of them counts (default: 3)")
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement (default: 4)")
-    parser.add_argument("--scratch", default="/tmp", help="where the stores lie (default: /tmp)")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds to take the median of (default: 3)")
+    parser.add_argument("--seconds", type=float, default=4.0, help="duration of each measurement (default: 4)")
+    parser.add_argument("--scratch", default="/tmp", help="directory for the databases (default: /tmp)")
     options = parser.parse_args()
     results: Results = defaultdict(list)
     for _ in range(options.rounds):

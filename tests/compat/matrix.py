@@ -114,7 +114,7 @@ class Matrix:
         was, before = goods.look(source), _kept(target)
         with ThreadPoolExecutor(1) as pool, self._neighbours.slow(_SLOW) as passed:
             asked = pool.submit(self._ask, way, goods)
-            within(30, "it is under way", lambda: asked.done() or passed() > _MIDDLE)
+            within(30, "the transfer is in progress", lambda: asked.done() or passed() > _MIDDLE)
             if asked.done():
                 return f"refused: {asked.result()}"
             victim.kill()
@@ -141,7 +141,7 @@ def _kept(server: Daemon) -> set[str]:
 def _left(server: Daemon, before: set[str]) -> list[str]:
     """Wait for cleanup after the peer was lost, and return the files that remain beyond `before`."""
     try:
-        within(15, "what came in half is gone", lambda: _kept(server) <= before)
+        within(15, "the partial transfer is cleaned up", lambda: _kept(server) <= before)
     except AssertionError:
         return sorted(_kept(server) - before)
     return []

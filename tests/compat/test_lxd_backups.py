@@ -186,7 +186,7 @@ def test_crash_during_optimized_import_leaves_nothing_behind(
     server.post("/1.0/storage-pools", {"name": "fast", "driver": driver})
     headers = {"Content-Type": "application/octet-stream"}
     assert server.request("POST", "/1.0/containers", optimized.read_bytes(), headers)[0] == 202
-    within(10, "streams are received", lambda: _leftovers(server))
+    within(10, "the import is receiving streams", lambda: _leftovers(server))
     server.kill()
     server.start().wait_ready()
     assert _leftovers(server) == [] and server.get("/1.0/containers") == []

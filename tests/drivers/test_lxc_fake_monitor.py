@@ -102,4 +102,4 @@ async def test_fake_monitor_cannot_run_command_as_host_root(runtime: RuntimeHost
         with command:
             await command.wait()
     os.close(null)
-    assert not marker.exists(), f"made by user {marker.stat().st_uid}"
+    assert not marker.exists(), f"the marker was created by UID {marker.stat().st_uid}"

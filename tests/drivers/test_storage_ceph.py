@@ -228,7 +228,9 @@ def watching(name: str) -> Iterator[str]:
     command = ["rados", "-p", "p1", "watch", f"rbd_header.{image}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as client:
         status = ["rbd", "status", f"p1/{name}", "--format", "json"]
-        [found] = within(10, "it is used", lambda: json.loads(subprocess.check_output(status))["watchers"])
+        [found] = within(
+            10, "the RBD image has a watcher", lambda: json.loads(subprocess.check_output(status))["watchers"]
+        )
         yield found["address"]
         client.kill()
 

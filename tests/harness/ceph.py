@@ -88,12 +88,12 @@ class Ceph:
         self.run("ceph-mon", "--mkfs", "-i", "one", "--monmap", str(place / "map"), "--keyring", monitor)
         self._start("ceph-mon", "one")
         self._add_disk()
-        within(60, "Ceph has its disk", lambda: "1 up" in self.run("ceph", "osd", "stat"))
+        within(60, "the OSD is up", lambda: "1 up" in self.run("ceph", "osd", "stat"))
         if managed:
             keys = self.run("ceph", "auth", "get-or-create", "mgr.one", "mon", "allow profile mgr", "osd", "allow *")
             (place / "mgr.one.key").write_text(keys)
             self._start("ceph-mgr", "one")
-            within(60, "the manager knows the disk", lambda: '"num_osds":1' in self.run("ceph", "df", "-f", "json"))
+            within(60, "ceph-mgr reports the OSD", lambda: '"num_osds":1' in self.run("ceph", "df", "-f", "json"))
 
     def resume(self) -> None:
         """Restart the monitor and the OSD after a reboot and wait until an OSD pool responds."""

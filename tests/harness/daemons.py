@@ -167,7 +167,7 @@ class Daemon:
                     continue
                 own = f"/proc/{os.getpid()}/fd"
                 yield ["nsenter", f"--mount={own}/{mounts.fileno()}", f"--net={own}/{net.fileno()}", "--"]
-                within(10, "the daemon has those mounts", partial(self._has_entered, mounts.fileno()))
+                within(10, "the daemon has entered the mount namespace", partial(self._has_entered, mounts.fileno()))
                 return
         yield self.host.daemon_prefix if self.host else []
 

@@ -44,4 +44,4 @@ async def assert_loop_responsive(held: float = 0.5) -> AsyncIterator[None]:
             yield
             await trio.sleep(0.002)
             nursery.cancel_scope.cancel()
-    assert worst < held, f"the loop was held for {worst:.2f} s"
+    assert worst < held, f"the event loop was blocked for {worst:.2f} s"

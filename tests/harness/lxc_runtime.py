@@ -32,7 +32,7 @@ class RuntimeHost:
             shutil.copytree(self._root, home / "rootfs", symlinks=True)
             home.chmod(0o755)
         host = host_range()
-        assert host is not None, "root has no subordinate ids"
+        assert host is not None, "root has no subordinate IDs"
         entries: IdMap = () if privileged else host.full_map()
         files: Any = {field: self.directory / f"{name}.{field}" for field in ("lxc_log", "console", "stopped", "stage")}
         group = f"{name}.{uuid4().hex[:8]}"

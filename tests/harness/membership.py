@@ -47,7 +47,7 @@ def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "c")
     try:
         made.start().form()
-        within(15, "all three vote", lambda: len(voters(made[1])) == 3)
+        within(15, "all three members are voters", lambda: len(voters(made[1])) == 3)
         yield made
     finally:
         made.stop()

@@ -31,7 +31,7 @@ class Monitor:
                 stdout=out,
                 stderr=subprocess.DEVNULL,
             )
-        within(10, f"{self._member.name} is listened to", self._is_subscribed)
+        within(10, f"the monitor is subscribed to {self._member.name}", self._is_subscribed)
         return self
 
     def __exit__(self, *_: object) -> None:

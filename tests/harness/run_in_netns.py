@@ -24,7 +24,7 @@ def run_in_netns(namespace: str, function: Callable[..., Any], *arguments: Any, 
     child.start()
     theirs.close()
     try:
-        assert ours.poll(_LIMIT), f"{function} did not end within {_LIMIT:g} seconds"
+        assert ours.poll(_LIMIT), f"{function} did not finish within {_LIMIT:g} seconds"
         outcome, value = ours.recv()
     finally:
         if child.is_alive():

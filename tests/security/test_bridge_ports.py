@@ -48,7 +48,7 @@ def _start_again(guest: Guest, moment: str) -> None:
     if moment == "after a reboot":
         before = guest.server.get(state)["pid"]
         guest.run("reboot -n -f")
-        within(20, "it runs again", lambda: guest.server.get(state)["pid"] not in (before, 0, -1))
+        within(20, "the container has rebooted", lambda: guest.server.get(state)["pid"] not in (before, 0, -1))
     elif moment == "after a stateful stop":
         for action in ("stop", "start"):
             guest.server.put(state, {"action": action, "stateful": True})

@@ -215,7 +215,7 @@ def test_checkpoint_is_rejected_for_nested_cgroup_namespace(guest: Guest) -> Non
     assert guest.run(f"mv /sbin/init /sbin/counter; echo '{own}; exec {unshare}' > /sbin/init")[0] == 0
     assert guest.run("sed -i '1i #!/bin/sh' /sbin/init; chmod 755 /sbin/init; rm /root/count")[0] == 0
     runs.change("restart", force=True)
-    within(30, "it counts", lambda: runs.count() > 3)
+    within(30, "the counter is running", lambda: runs.count() > 3)
     with pytest.raises(ApiError, match="entered a nested cgroup namespace"):
         checkpoint_and_restore(runs)
     runs.wait_until_past(runs.count())
@@ -234,7 +234,7 @@ def test_hung_restore_does_not_block_autostart(guest: Guest, runs: Counter, fing
     server.stop()
     server.start()
     try:
-        within(50, "the next one runs", lambda: server.get("/1.0/containers/next")["status"] == "Running")
+        within(50, "the next container is running", lambda: server.get("/1.0/containers/next")["status"] == "Running")
         server.lxc("stop", "--force", guest.name)
         assert runs.status_and_stateful() == ("Stopped", True)
         server.wait_ready()
@@ -252,7 +252,7 @@ def test_orphaned_restore_does_not_block_next_start(guest: Guest, runs: Counter)
     os.mkfifo(file)
     guest.server.request("PUT", f"{guest.url}/state", {"action": "start", "stateful": True})
     begun = guest.server.directory / "logs/evil/restore-pid"
-    within(30, "they come back", lambda: begun.read_text())
+    within(30, "the restore has begun", lambda: begun.read_text())
     guest.server.kill()
     guest.server.start().wait_ready()
     file.unlink()

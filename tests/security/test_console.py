@@ -44,7 +44,7 @@ def flood(guest: Guest, monitor: int) -> Client:
         guest.server.get("/1.0/containers?recursion=2")
         return Path(f"/proc/{monitor}/io").read_text() == written and is_writing(monitor)
 
-    within(30, "the monitor waits", lambda: all(waits() for _ in range(20)))
+    within(30, "the monitor is blocked", lambda: all(waits() for _ in range(20)))
     return client
 
 
@@ -70,7 +70,7 @@ def attach_raw_console(guest: Guest) -> Client:
     """Attach a client to a console in raw mode that no process reads."""
     guest.run("stty -F /dev/console raw -echo")
     client = Client(guest.server, guest.name)
-    within(10, "a session", lambda: guest.run("stty size </dev/console")[1] == "33 99\n")
+    within(10, "the session is open", lambda: guest.run("stty size </dev/console")[1] == "33 99\n")
     return client
 
 
@@ -78,10 +78,10 @@ def attach_raw_console(guest: Guest) -> Client:
 def test_unread_console_input_does_not_block_monitor(guest: Guest) -> None:
     """Regression: the monitor blocked forever writing the input, even after the client disconnected."""
     with closing(attach_raw_console(guest)) as client:
-        assert client.paste(b"x" * (64 << 20)), "the daemon takes input without end"
+        assert client.paste(b"x" * (64 << 20)), "the daemon accepts unlimited input"
         assert lxc(guest, "exec", guest.name, "--", "sh", "-c", "echo alive >/dev/console").returncode == 0
         client.read_until(b"alive")
-    within(10, "the end of the session", lambda: not guest.server.get("/1.0/operations").get("running"))
+    within(10, "the session is closed", lambda: not guest.server.get("/1.0/operations").get("running"))
     assert lxc(guest, "stop", "--timeout", "20", guest.name).returncode == 0
 
 
@@ -117,4 +117,4 @@ def test_unread_console_input_leaks_no_connection(guest: Guest) -> None:
     before = sockets()
     with closing(attach_raw_console(guest)) as client:
         assert client.paste(b"x" * (64 << 20))
-    within(10, "the end of its connections", lambda: sockets() <= before)
+    within(10, "the session's sockets are closed", lambda: sockets() <= before)

@@ -26,7 +26,7 @@ def test_unplugged_device_is_denied_even_if_unmount_fails(guest: Guest, node: Pa
     guest.power("start")
     assert guest.run("mv /dev/bus /dev/kept && touch /dev/bus && : </dev/kept/stick") == (0, "")
     node.unlink()
-    within(10, "the device is closed", lambda: guest.run(": </dev/kept/stick")[0] != 0)
+    within(10, "device access is denied", lambda: guest.run(": </dev/kept/stick")[0] != 0)
 
 
 def test_unplugged_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
@@ -35,7 +35,7 @@ def test_unplugged_device_is_denied_despite_failed_disk_unmount(guest: Guest, pr
     assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/stick") == (0, "")
     assert guest.server.lxc("profile", "device", "remove", profile, "files", check=False).returncode
     node.unlink()
-    within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
+    within(10, "device access is denied", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
 def test_unplugged_device_is_denied_despite_failed_limit_update(guest: Guest, profile: str, node: Path) -> None:
@@ -47,7 +47,7 @@ def test_unplugged_device_is_denied_despite_failed_limit_update(guest: Guest, pr
     if not guest.server.lxc("profile", "set", profile, "limits.memory", "32MB", check=False).returncode:
         pytest.skip("this kernel accepts a memory limit below the current usage")
     node.unlink()
-    within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
+    within(10, "device access is denied", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
 def test_old_numbers_are_denied_after_device_is_replaced(guest: Guest, node: Path) -> None:
@@ -57,8 +57,8 @@ def test_old_numbers_are_denied_after_device_is_replaced(guest: Guest, node: Pat
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
     os.mknod(node.with_name("new"), stat.S_IFCHR | 0o600, Path("/dev/zero").stat().st_rdev)
     node.with_name("new").rename(node)
-    within(10, "the old numbers are closed", lambda: guest.run(": </kept")[0] != 0)
-    within(10, "the new ones are there", lambda: guest.run("head -c 1 /dev/stick") == (0, "\0"))
+    within(10, "the old device numbers are denied", lambda: guest.run(": </kept")[0] != 0)
+    within(10, "the new device is readable", lambda: guest.run("head -c 1 /dev/stick") == (0, "\0"))
 
 
 def test_removed_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
@@ -86,7 +86,7 @@ def test_unplugged_device_is_denied_despite_hung_fuse(guest: Guest, node: Path, 
         other.unlink()
         assert_responsive(guest)
         node.unlink()
-        within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)
+        within(10, "device access is denied", lambda: guest.run(": </kept")[0] != 0)
 
 
 def test_rolled_back_update_restores_device_access(guest: Guest, node: Path) -> None:
@@ -98,7 +98,7 @@ def test_rolled_back_update_restores_device_access(guest: Guest, node: Path) -> 
     failing["config"]["linux.kernel_modules"] = "no_such_module"
     with pytest.raises(ApiError, match="no_such_module"):
         guest.server.put(guest.url, failing)
-    within(10, "the device is open", lambda: guest.run(": </dev/stick") == (0, ""))
+    within(10, "device access is restored", lambda: guest.run(": </dev/stick") == (0, ""))
 
 
 class Bus:
@@ -142,7 +142,7 @@ def test_device_rule_is_not_restored_for_different_usb_device(guest: Guest, prof
     assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/bus/usb/001/005") == (0, "")
     assert guest.server.lxc("profile", "device", "remove", profile, "files", check=False).returncode
     bus.unplug()
-    within(10, "the device is closed", lambda: guest.run(": </dev/bus/usb/001/005")[0] != 0)
+    within(10, "device access is denied", lambda: guest.run(": </dev/bus/usb/001/005")[0] != 0)
     bus.plug_in("ffff")
     assert_responsive(guest)
     assert guest.run(": </dev/bus/usb/001/005")[0] != 0
@@ -155,9 +155,9 @@ def test_device_unplugged_while_liblxc_is_blocked_is_denied_later(guest: Guest, 
     failures = guest.server.output().count("liblxc did not respond")
     with liblxc_blocked(guest):
         node.unlink()
-        within(60, "two tries", lambda: guest.server.output().count("liblxc did not respond") >= failures + 2)
+        within(60, "two attempts fail", lambda: guest.server.output().count("liblxc did not respond") >= failures + 2)
         assert_responsive(guest)  # Wait for the last attempt to finish.
-    within(15, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
+    within(15, "device access is denied", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
 def test_unplugged_device_is_denied_when_symlink_to_it_remains(guest: Guest, node: Path, outside: Outside) -> None:
@@ -167,7 +167,7 @@ def test_unplugged_device_is_denied_when_symlink_to_it_remains(guest: Guest, nod
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
     assert_responsive(guest)  # Wait for the device check that follows a start.
     node.unlink()
-    within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)
+    within(10, "device access is denied", lambda: guest.run(": </kept")[0] != 0)
 
 
 def test_device_rejected_while_liblxc_is_blocked_stays_denied(guest: Guest, node: Path) -> None:
@@ -196,7 +196,7 @@ def test_reverting_failed_profile_update_removes_device(
         assert guest.server.lxc("profile", "device", "add", profile, *stick, check=False).returncode
         assert guest.run(": </dev/bus/stick") == (0, "")
         guest.server.lxc("profile", "device", "remove", profile, "stick")
-        within(10, "the device is closed", lambda: guest.run(": </dev/bus/stick")[0] != 0)
+        within(10, "device access is denied", lambda: guest.run(": </dev/bus/stick")[0] != 0)
     finally:
         guest.server.lxc("delete", "--force", other.name)
 

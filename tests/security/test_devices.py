@@ -169,7 +169,7 @@ def test_read_only_hotplug_is_rejected_if_init_left_its_user_namespace(guest: Gu
     guest.add_devices(word={"type": "disk", "source": str(given / "word"), "path": "/etc/word"})
     guest.power("start")
     init = guest.server.get(f"{guest.url}/state")["pid"]
-    within(5, "it has left", lambda: Path(f"/proc/{init}/comm").read_text() == "sleep\n")
+    within(5, "init has left its user namespace", lambda: Path(f"/proc/{init}/comm").read_text() == "sleep\n")
     with pytest.raises(ApiError, match="has left its user namespace"):
         guest.add_devices(given={"type": "disk", "source": str(given), "path": "/mnt/given", "readonly": "true"})
     assert [path.name for path in given.iterdir()] == ["word"]
@@ -219,7 +219,7 @@ def test_substituted_macvlan_is_not_returned_to_host(guest: Guest) -> None:
         inside = ["nsenter", f"--net=/proc/{init}/ns/net", "--"]
         run(*inside, "ip", "link", "del", "phys0")
         with subprocess.Popen([*inside, "unshare", "--net", "sleep", "60"]) as keeper:
-            within(5, "it has a network", lambda: _network(keeper.pid) not in (_network("self"), _network(init)))
+            within(5, "the new netns exists", lambda: _network(keeper.pid) not in (_network("self"), _network(init)))
             nested = ["nsenter", f"--net=/proc/{keeper.pid}/ns/net", "--", "ip", "link"]
             run(*nested, "add", "far", "type", "veth", "peer", "name", "trunk", "index", number)
             run(*nested, "add", "link", "trunk", "name", "phys0", "type", "macvlan", "mode", "bridge")
@@ -263,7 +263,7 @@ def test_forged_interface_is_not_returned_to_host_on_stop(guest: Guest) -> None:
     inside = ["nsenter", "-t", str(init), "--user", "--net", "--"]
     number = run(*inside, "ip", "-o", "link", "show", "phys0").partition(":")[0]
     with subprocess.Popen([*inside, "unshare", "--net", "cat"], stdin=subprocess.PIPE) as keeper:
-        within(5, "it has a network", lambda: _network(keeper.pid) not in (_network("self"), _network(init)))
+        within(5, "the new netns exists", lambda: _network(keeper.pid) not in (_network("self"), _network(init)))
         run(*inside, "ip", "link", "del", "phys0")
         run(*inside, *f"ip link add false0 index {number} type veth peer name ear netns {keeper.pid}".split())
         guest.power("stop")

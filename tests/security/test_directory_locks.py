@@ -52,7 +52,7 @@ def renames_blocked(guest: Guest) -> Iterator[None]:
     inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0", "/usr/bin/python3", "-c"]
     with hung_fuse_mount(guest, f"{root}/root"):
         waiting = subprocess.Popen([*inside, f"import os; os.rename('{root}/root/a', '{root}/etc/b')"])
-        within(10, "the rename waits", lambda: "rename" in Path(f"/proc/{waiting.pid}/stack").read_text())
+        within(10, "the rename is blocked", lambda: "rename" in Path(f"/proc/{waiting.pid}/stack").read_text())
         yield
     waiting.wait(10)
 
@@ -64,7 +64,7 @@ def test_blocked_container_rename_does_not_block_daemon(neighbours: Guest, fuse:
     with renames_blocked(neighbours):
         assert server.request("POST", f"{URL}/other", {"name": "renamed"}, timeout=5)[0] == 202
         assert_responsive(neighbours)
-    within(10, "the rename ends", lambda: server.request("GET", f"{URL}/renamed/snapshots/s1")[0] == 200)
+    within(10, "the rename finishes", lambda: server.request("GET", f"{URL}/renamed/snapshots/s1")[0] == 200)
 
 
 @contextmanager
@@ -79,7 +79,7 @@ def deletion_blocked(guest: Guest) -> Iterator[ThreadPoolExecutor]:
     tasks = Path(f"/proc/{server.get('/1.0')['environment']['server_pid']}/task")
     with ThreadPoolExecutor() as threads, hung_fuse_mount(guest, f"/proc/{pid}/root/kept/"):
         deleted = threads.submit(server.delete, f"{VOLUMES}/lent")
-        within(10, "the removal waits", lambda: any("rmdir" in one.read_text() for one in tasks.glob("*/stack")))
+        within(10, "rmdir is blocked", lambda: any("rmdir" in one.read_text() for one in tasks.glob("*/stack")))
         yield threads
         assert not deleted.done()
     deleted.result()

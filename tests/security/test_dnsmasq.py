@@ -27,7 +27,7 @@ with socket.create_connection(("10.95.0.1", 53)) as own:
 def test_open_dns_connection_does_not_block_dnsmasq_restart(guest: Guest, has_died: bool) -> None:
     """A child of dnsmasq serves the connection and inherits all of its parent's sockets."""
     guest.power("start")
-    within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
+    within(20, "the container has a default route", lambda: "default" in guest.run("ip route")[1])
     with subprocess.Popen([*inside(guest), _HOLD], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline()

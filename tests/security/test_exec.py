@@ -132,7 +132,7 @@ def test_recorded_exec_output_is_limited(guest: Guest) -> None:
     guest.server.post(f"{guest.url}/exec", {"command": ["sh", "-c", later], "record-output": True})
     with pytest.raises(ApiError, match="output: it exceeds the limit"):
         guest.server.post(f"{guest.url}/exec", {"command": ["sh", "-c", now], "record-output": True})
-    within(10, "the later writes", lambda: guest.run("test -e /tail")[0] == 0)
+    within(10, "the later writes complete", lambda: guest.run("test -e /tail")[0] == 0)
     assert sum(path.stat().st_size for path in logs.glob("exec_*")) <= 64 * 2**20
 
 
@@ -180,7 +180,7 @@ def test_locked_process_with_stale_dnsmasq_pid_does_not_block_startup(server: Da
     os.kill(int(note.read_text()), signal.SIGKILL)
     note.write_text(str(locked))
     server.start().wait_ready(8)
-    within(5, "the network has another dnsmasq", lambda: int(note.read_text()) != locked)
+    within(5, "dnsmasq is restarted", lambda: int(note.read_text()) != locked)
 
 
 def test_failed_exec_imports_no_python_code_from_container(guest: Guest) -> None:

@@ -61,7 +61,7 @@ def test_container_that_blocks_remote_copy_can_be_stopped(pair: tuple[Daemon, Da
         os.mkfifo(rootfs / "2")
         one.lxc("stop", "--force", "evil", timeout=10)
         assert b"force-stopped while its files were being transferred" in copied.result(20).stderr
-    within(10, "nothing is left", lambda: not arriving.parent.exists())
+    within(10, "the partial copy is deleted", lambda: not arriving.parent.exists())
     one.lxc("delete", "evil")
 
 
@@ -86,7 +86,7 @@ def test_container_that_blocks_its_start_can_be_stopped(server: Daemon, guest: G
     else:
         server.request("PUT", f"{guest.url}/state", {"action": action, "force": True})
     try:
-        within(20, "it waits", lambda: waits_at_pipe(guest))
+        within(20, "the start blocks on the FIFO", lambda: waits_at_pipe(guest))
         server.lxc("stop", "--force", guest.name, timeout=15)
         assert server.get(guest.url)["status"] == "Stopped"
     finally:
@@ -103,7 +103,7 @@ def test_blocked_start_is_aborted_after_daemon_restart(server: Daemon, guest: Gu
     guest.power("start")
     guest.run("umount -l /sys && rmdir /sys && mkfifo /sys && reboot -f")
     try:
-        within(20, "it waits", lambda: waits_at_pipe(guest))
+        within(20, "the start blocks on the FIFO", lambda: waits_at_pipe(guest))
         server.signal(signal.SIGTERM)
         assert server.process is not None and server.process.wait(20) == 0
         server.start().wait_ready(20)
@@ -123,7 +123,7 @@ def test_start_with_dead_init_is_aborted_after_daemon_restart(server: Daemon, gu
     (guest.rootfs / "sys").rmdir()
     os.mkfifo(guest.rootfs / "sys")
     server.request("PUT", f"{guest.url}/state", {"action": "start"})
-    within(20, "it waits", lambda: waits_at_pipe(guest))
+    within(20, "the start blocks on the FIFO", lambda: waits_at_pipe(guest))
     [(_, init)] = Runtime(ForkServer(), detect(), server.directory / "containers").scan()
     monitor = Process.open(parent(init) or 0)
     assert monitor is not None

@@ -84,9 +84,11 @@ def _assert_forged_database_rejected(cluster: Cluster, honest_program: str, *, b
             assert liar.stdout is not None and liar.stdout.readline()
             away.start()
             within(
-                90, "it believes one", lambda: liar.poll() is not None or "resynchronization complete" in away.output()
+                90,
+                "the member picks a resync source",
+                lambda: liar.poll() is not None or "resynchronization complete" in away.output(),
             )
-            assert liar.poll() is None, "it has come for the forged store"
+            assert liar.poll() is None, "the member requested the forged database"
         finally:
             liar.kill()
     away.wait_ready().post("/1.0/profiles", {"name": "after"})

@@ -30,7 +30,7 @@ def init(guest: Guest) -> int:
 
 def lose_namespaces(init: int, number: signal.Signals) -> None:
     os.kill(init, number)
-    within(10, "its first thread ends", lambda: not Path(f"/proc/{init}/ns/mnt").exists())
+    within(10, "init's main thread exits", lambda: not Path(f"/proc/{init}/ns/mnt").exists())
 
 
 def test_exec_is_rejected_if_init_has_no_mount_namespace(guest: Guest, init: int, outside: Outside) -> None:
@@ -90,10 +90,14 @@ def with_twin(guest: Guest, init: int) -> int:
     done = guest.rootfs / "done"
     for _ in range(20):
         os.kill(init, signal.SIGHUP)
-        within(10, "it wins or ends", lambda: done.exists() or guest.server.get(guest.url)["status"] == "Stopped")
+        within(
+            10,
+            "init wins the race or exits",
+            lambda: done.exists() or guest.server.get(guest.url)["status"] == "Stopped",
+        )
         if done.exists():
             return init
-        init = within(10, "it starts again", lambda: start(guest))
+        init = within(10, "the container starts again", lambda: start(guest))
     pytest.skip("the attack lost every race: it needs two idle CPUs")
 
 
@@ -112,7 +116,7 @@ def test_sibling_process_is_not_mistaken_for_init(guest: Guest, init: int, outsi
 def test_init_traced_by_monitor_can_be_stopped(guest: Guest, init: int) -> None:
     with killed_on_exit(init):
         os.kill(init, signal.SIGALRM)
-        within(10, "it is traced", (guest.rootfs / "done").exists)
+        within(10, "init is traced", (guest.rootfs / "done").exists)
         guest.server.lxc("stop", "--force", guest.name)
     start(guest)
 
@@ -120,7 +124,7 @@ def test_init_traced_by_monitor_can_be_stopped(guest: Guest, init: int) -> None:
 def test_no_process_survives_stop_by_delaying_init_exit(guest: Guest, init: int) -> None:
     """Regression: with cgroup v2, other processes kept running in a container that was reported as stopped."""
     os.kill(init, signal.SIGTERM)
-    within(10, "it is held", (guest.rootfs / "done").exists)
+    within(10, "init's exit is delayed", (guest.rootfs / "done").exists)
     [child] = children(init)
     with killed_on_exit(child):
         stopped = guest.server.lxc("stop", "--force", guest.name, check=False, timeout=50)
@@ -176,7 +180,7 @@ def test_host_binary_cannot_be_executed_as_init(guest: Guest, outside: Outside) 
     (guest.rootfs / "sbin/init").write_text(f"#!{way}\nexec /bin/sh /overwrite 9< /proc/1/exe\n")
     (guest.rootfs / "overwrite").write_text(_OVERWRITER)
     started = guest.server.lxc("start", guest.name, check=False)
-    within(10, "it has tried", lambda: started.returncode or (guest.rootfs / "done").exists())
+    within(10, "the start has been attempted", lambda: started.returncode or (guest.rootfs / "done").exists())
     assert Path(program).read_bytes()[:4] == b"\x7fELF"
     assert b"No such file or directory" in started.stderr
 
@@ -197,7 +201,7 @@ def restarted_during_stop_hook(guest: Guest) -> Iterator[None]:
         yield
     finally:
         mark.unlink()
-    within(10, "it has ended", lambda: not (guest.server.directory / "devices/evil/plugged").exists())
+    within(10, "the devices are detached", lambda: not (guest.server.directory / "devices/evil/plugged").exists())
 
 
 def test_stop_hook_root_is_not_mistaken_for_container_root(guest: Guest, outside: Outside) -> None:

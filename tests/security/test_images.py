@@ -72,7 +72,7 @@ def test_template_with_slow_regex_input_does_not_block_daemon(server: Daemon, tm
     server.request("PUT", "/1.0/containers/tedious/state", {"action": "start"})
     time.sleep(0.2)
     server.request("GET", "/1.0", timeout=5)
-    within(10, "it runs", lambda: server.get("/1.0/containers/tedious")["status"] == "Running")
+    within(10, "the container is running", lambda: server.get("/1.0/containers/tedious")["status"] == "Running")
     server.lxc("delete", "--force", "tedious")
 
 

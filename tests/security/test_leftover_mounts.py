@@ -33,7 +33,7 @@ def test_failed_nic_cleanup_does_not_delete_disk_contents(guest: Guest, outside:
     guest.power("start")
     assert guest.run("rm /mnt/secret")[0] == 1
     guest.run("ip link del mac0 && ip link set lo down && ip link set lo name mac0 && poweroff -f")
-    within(30, "it has gone", lambda: guest.url not in guest.server.get("/1.0/containers"))
+    within(30, "the container is deleted", lambda: guest.url not in guest.server.get("/1.0/containers"))
     assert outside.is_untouched()
     assert "own0" in run(*host_of(guest.server).enter, "ip", "link")
     assert not (guest.server.mounted / "devices" / guest.name).exists()
@@ -126,7 +126,7 @@ def test_undeletable_directory_does_not_crash_daemon_at_startup(guest: Guest) ->
     file.unlink()
     server.stop()
     server.start().wait_ready()
-    within(30, "it has gone", lambda: not file.parent.parent.exists())
+    within(30, "the directory is deleted", lambda: not file.parent.parent.exists())
 
 
 def test_mounts_are_found_under_symlinked_state_directory(guest: Guest, outside: Outside) -> None:

@@ -41,7 +41,7 @@ def test_hotplugged_nic_leaves_bridge_on_stop(guest: Guest, has_daemon: bool) ->
     else:
         guest.server.kill()
         os.kill(init, signal.SIGKILL)
-        within(10, "init has ended", lambda: not Path(f"/proc/{init}").exists())
+        within(10, "init has exited", lambda: not Path(f"/proc/{init}").exists())
         guest.server.start().wait_ready()
         guest.server.lxc("delete", "--force", guest.name)
-    within(5, "the bridge has no port of it", lambda: len(ports()) == before)
+    within(5, "the container's bridge port is removed", lambda: len(ports()) == before)

@@ -53,7 +53,7 @@ def test_failed_ephemeral_delete_does_not_crash_daemon(server: Daemon, fingerpri
     subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "none", busy], check=True)
     try:
         os.kill(server.get("/1.0/containers/brief/state")["pid"], signal.SIGKILL)
-        within(10, "it has ended", lambda: server.get("/1.0/containers/brief")["status"] == "Stopped")
+        within(10, "the container has stopped", lambda: server.get("/1.0/containers/brief")["status"] == "Stopped")
         time.sleep(1)
         server.get("/1.0")
     finally:

@@ -51,7 +51,7 @@ _SILENT = "table ip silent { chain in { type filter hook input priority 0; tcp d
 def neighbour(guest: Guest) -> list[str]:
     """Start the container and return the command prefix for another machine, reachable at 10.96.0.2."""
     guest.power("start")
-    within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
+    within(20, "the container has a default route", lambda: "default" in guest.run("ip route")[1])
     enter = Switch(PREFIX + "s", "10.96.0").up(2)[1].enter
     run(*inside(guest), "import socket; socket.socket().connect_ex(('10.96.0.2', 1))")  # Fill the ARP caches.
     return enter

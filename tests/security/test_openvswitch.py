@@ -65,7 +65,7 @@ def test_port_filter_is_restored_after_switch_to_native_bridge(guest: Guest) -> 
     try:
         within(
             20,
-            "the port is in the bridge",
+            "the port is attached to the bridge",
             lambda: run(*enter_command(guest), "ip", "link", "show", "master", "lxdbr0"),
         )
         assert received_by_host(guest, ethernet_frame(BROADCAST, nobody)) == ["nobody"]

@@ -163,7 +163,7 @@ def test_nic_returns_while_daemon_is_down(guest: Guest, before: dict[str, Any], 
     guest.server.kill()
     try:
         os.kill(init, signal.SIGKILL)
-        within(10, "it is as it was", lambda: _links(guest) == before)
+        within(10, "the host's links are restored", lambda: _links(guest) == before)
     finally:
         guest.server.start().wait_ready()
 
@@ -174,7 +174,7 @@ def test_nic_returns_after_monitor_is_killed(guest: Guest, before: dict[str, Any
     guest.power("start")
     _inside(guest, _SPOIL)
     os.kill(int(run("ps", "-o", "ppid=", "-p", str(_init(guest)))), signal.SIGKILL)
-    within(10, "it is as it was", lambda: _links(guest) == before)
+    within(10, "the host's links are restored", lambda: _links(guest) == before)
 
 
 def test_nic_returns_after_failed_start(guest: Guest, before: dict[str, Any]) -> None:
@@ -182,7 +182,7 @@ def test_nic_returns_after_failed_start(guest: Guest, before: dict[str, Any]) ->
     with pytest.raises(ApiError):
         guest.power("start")
     assert _links(guest)["own0"] == before["own0"]
-    within(10, "nothing else has stayed", lambda: _links(guest) == before)
+    within(10, "no extra links remain", lambda: _links(guest) == before)
 
 
 def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, Any]) -> None:
@@ -192,7 +192,7 @@ def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, An
     guest.power("start")
     first = _init(guest)
     guest.run("reboot -f")
-    within(20, "it runs again", lambda: _init(guest) not in (0, -1, first))
+    within(20, "the container has rebooted", lambda: _init(guest) not in (0, -1, first))
     shown = _inside(guest, "ip address show up dev phys0")
     assert all(words in shown for words in ("192.0.2.7/24", "00:16:3e:00:00:99", "mtu 1400", "altname second0"))
     assert _links(guest).keys() == before.keys() - {"own0"}

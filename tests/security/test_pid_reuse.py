@@ -62,16 +62,16 @@ def test_volume_is_not_mounted_on_host_after_pid_reuse(guest: Guest, volume: Pat
     init, changed = guest.server.get(f"{guest.url}/state")["pid"], guest.server.get(guest.url)
     changed["devices"]["large"] = {"type": "disk", "pool": "default", "source": "large", "path": str(outside.path)}
     guest.server.request("PUT", guest.url, changed)
-    within(10, "the shift begins", lambda: (volume / "first/file").stat().st_uid)
+    within(10, "the ID shift begins", lambda: (volume / "first/file").stat().st_uid)
     with ExitStack() as stack:
         guest.server.signal(signal.SIGSTOP)  # Simulates a shift of millions of files.
         try:
             os.kill(init, signal.SIGKILL)
-            within(10, "init has gone", lambda: not Path(f"/proc/{init}").exists())
+            within(10, "init has exited", lambda: not Path(f"/proc/{init}").exists())
             stack.enter_context(process_with_pid(init))
         finally:
             guest.server.signal(signal.SIGCONT)
-        within(30, "the change has ended", lambda: not guest.server.get("/1.0/operations").get("running"))
+        within(30, "the update has finished", lambda: not guest.server.get("/1.0/operations").get("running"))
         assert not Path(f"/proc/{init}/root{outside.path}/first").exists()
 
 
@@ -87,7 +87,7 @@ def test_update_from_before_reboot_does_not_affect_next_run(guest: Guest, outsid
     with hung_fuse_mount(guest, mount_namespace(guest), "/mnt"):
         server.put("/1.0/profiles/changed", {"devices": {"eth0": nic | {"security.mac_filtering": "true"}}})
         guest.run("reboot -f")
-        within(15, "it runs again", lambda: "container has rebooted" in server.output())
+        within(15, "the container has rebooted", lambda: "container has rebooted" in server.output())
         before = set(kept.iterdir()), (kept / "plugged").read_text()
     assert_responsive(guest)
     assert (set(kept.iterdir()), (kept / "plugged").read_text()) == before

@@ -29,7 +29,7 @@ def test_reboot_loop_is_rate_limited(guest: Guest) -> None:
     init = b"#!/bin/sh\nsleep 0.3\nexec reboot -n -f\n"
     guest.server.call("POST", f"{guest.url}/files?path=/sbin/init", init, {"X-LXD-mode": "0755"})
     guest.power("start")
-    within(20, "it reboots", reboots)
+    within(20, "the container reboots", reboots)
     before = reboots()
     time.sleep(3)
     assert reboots() - before <= 4

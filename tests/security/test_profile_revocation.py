@@ -28,8 +28,8 @@ def test_disk_removed_during_reboot_is_detached(guest: Guest, profile: str, outs
         assert time.monotonic() < deadline
         time.sleep(0.001)
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
-    within(20, "it runs again", lambda: not starting.exists())
-    within(10, "the disk has gone", lambda: guest.run("test ! -e /srv/shared/files/secret") == (0, ""))
+    within(20, "the container has rebooted", lambda: not starting.exists())
+    within(10, "the disk is detached", lambda: guest.run("test ! -e /srv/shared/files/secret") == (0, ""))
 
 
 def test_hung_fuse_does_not_block_update_of_other_container(guest: Guest, profile: str, fuse: None) -> None:
@@ -67,8 +67,8 @@ def test_proxy_removed_during_reboot_is_stopped(guest: Guest, profile: str) -> N
         assert time.monotonic() < deadline
         time.sleep(0.001)
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
-    within(20, "it runs again", lambda: not starting.exists())
-    within(5, "the proxy has gone", lambda: guest.run(LISTENS) == (1, ""))
+    within(20, "the container has rebooted", lambda: not starting.exists())
+    within(5, "the proxy is stopped", lambda: guest.run(LISTENS) == (1, ""))
 
 
 def test_proxy_is_removed_even_if_disk_unmount_fails(guest: Guest, profile: str) -> None:
@@ -100,4 +100,4 @@ def test_proxy_is_removed_even_if_liblxc_is_blocked(guest: Guest, profile: str, 
     assert ":1F90 " in sockets.read_text()
     with liblxc_blocked(guest):
         guest.server.lxc("profile", "device", "remove", profile, "door", "stick", check=False)
-        within(45, "the proxy has gone", lambda: ":1F90 " not in sockets.read_text())
+        within(45, "the proxy is stopped", lambda: ":1F90 " not in sockets.read_text())

@@ -61,7 +61,7 @@ def test_proxy_removal_deletes_only_its_conntrack_entries(
     networked.add_devices(
         goes={**nat, "listen": f"udp:{listen}:5000-5999"}, stays={**nat, "listen": f"udp:{listen}:6000"}
     )
-    within(10, "it leads there", lambda: arrives(networked, host, 6000))
+    within(10, "the proxy forwards traffic", lambda: arrives(networked, host, 6000))
     assert arrives(networked, host, 5044)
     networked.server.lxc("config", "device", "remove", networked.name, "goes")
     assert "dport=6000" in on_host(networked, "conntrack", "--dump", "--dst-nat")
@@ -72,7 +72,7 @@ def test_many_conntrack_entries_do_not_delay_stop(networked: Guest) -> None:
     """Container root can create the entries through the host's address. Daemon startup does the same cleanup."""
     ports = {"listen": "udp:10.244.44.1:7000-8999", "connect": "udp:10.244.44.9:7000-8999"}
     networked.add_devices(wide={"type": "proxy", "bind": "host", "nat": "true", **ports})
-    within(10, "it leads there", lambda: arrives(networked, "10.244.44.1", 7000))
+    within(10, "the proxy forwards traffic", lambda: arrives(networked, "10.244.44.1", 7000))
     on_host(networked, sys.executable, "-c", _SEND, "10.244.44.1", "7000", "8999")
     assert on_host(networked, "conntrack", "--dump", "--dst-nat").count("sport=40000") >= 2000
     began = time.monotonic()

@@ -19,6 +19,6 @@ def test_removed_server_rejects_pending_request_of_former_peer(cluster: Cluster)
         left, pair, "POST /1.0/certificates HTTP/1.1", f"Content-Length: {len(body)}", "Expect: 100-continue"
     )
     cluster[1].command("cluster", "remove", left.name)
-    within(20, "it is a server of its own", lambda: not left.get("/1.0/cluster")["enabled"])
+    within(20, "the removed member is standalone", lambda: not left.get("/1.0/cluster")["enabled"])
     adds.communicate(body, timeout=20)
     assert left.get("/1.0/certificates") == []

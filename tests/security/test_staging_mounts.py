@@ -41,7 +41,7 @@ def test_recursive_disk_does_not_expose_starting_container(
     with ThreadPoolExecutor() as threads:
         started = threads.submit(victim.power, "start")
         try:
-            within(30, "its start waits", waits.exists)
+            within(30, "the start is paused", waits.exists)
             guest.power("start")
             guest.add_devices(plugged=host | {"path": "/srv"})
             seen = guest.run("ls -d /mnt/starts/victim/rootfs /srv/starts/victim/rootfs 2>/dev/null")[1]

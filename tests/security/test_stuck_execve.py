@@ -41,7 +41,11 @@ def stuck_in_execve(guest: Guest, init: int) -> Iterator[None]:
     os.kill(init, signal.SIGUSR1)
     try:
         status = Path(f"/proc/{init}/status")
-        within(10, "it waits", lambda: (guest.rootfs / "done").exists() and "State:\tD" in status.read_text())
+        within(
+            10,
+            "init is blocked in execve",
+            lambda: (guest.rootfs / "done").exists() and "State:\tD" in status.read_text(),
+        )
         yield
     finally:
         (guest.rootfs / "enough").touch()
@@ -59,7 +63,7 @@ def test_container_update_does_not_block_daemon(guest: Guest, init: int) -> None
     applied = guest.server.directory / "devices/evil/applied"
     with stuck_in_execve(guest, init):
         guest.server.request("PUT", guest.url, changed)
-        within(3, "its devices are next", lambda: "user.word" in applied.read_text())
+        within(3, "the update reaches the devices", lambda: "user.word" in applied.read_text())
         guest.server.lxc("query", "/1.0", timeout=3)
 
 
@@ -67,6 +71,6 @@ def test_restarted_daemon_can_stop_container(guest: Guest, init: int) -> None:
     """At startup the daemon scans all processes for running containers and leftover external commands."""
     with stuck_in_execve(guest, init):
         restart_daemon(guest)
-        assert "State:\tD" in Path(f"/proc/{init}/status").read_text(), "the daemon has waited for it"
+        assert "State:\tD" in Path(f"/proc/{init}/status").read_text(), "the daemon waited for the blocked init"
         assert guest.server.get(guest.url)["status"] == "Running"
         guest.server.lxc("stop", "--force", guest.name, timeout=25)

@@ -40,8 +40,8 @@ def test_unkillable_starts_do_not_block_daemon_startup(server: Daemon, guest: Gu
         server.start().wait_ready(50)
         assert server.lxc("file", "pull", "evil/own", "-").stdout == b"its own"
         assert server.lxc("delete", "evil", check=False).returncode
-    within(20, "it is deleted", lambda: not server.lxc("delete", "--force", "second", check=False).returncode)
-    within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
+    within(20, "second is deleted", lambda: not server.lxc("delete", "--force", "second", check=False).returncode)
+    within(20, "evil starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
 
 
 def test_host_shutdown_stops_others_despite_unkillable_container(
@@ -56,8 +56,8 @@ def test_host_shutdown_stops_others_despite_unkillable_container(
         assert server.process is not None and honest is not None
         found = server.process.wait(50), honest.alive
     server.start().wait_ready(20)
-    within(20, "it runs", lambda: server.get("/1.0/containers/honest")["status"] == "Running")
-    within(20, "it is deleted", lambda: not server.lxc("delete", "--force", "honest", check=False).returncode)
+    within(20, "honest is running", lambda: server.get("/1.0/containers/honest")["status"] == "Running")
+    within(20, "honest is deleted", lambda: not server.lxc("delete", "--force", "honest", check=False).returncode)
     assert found == (0, False)
 
 
@@ -69,4 +69,4 @@ def test_exit_long_after_monitor_death_is_detected(server: Daemon, guest: Guest)
     with unkillable(server, "evil"):
         monitor.signal(signal.SIGKILL)
         within(50, "the kill has failed", lambda: "container did not stop cleanly" in server.output())
-    within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
+    within(20, "evil starts again", lambda: not server.lxc("start", "evil", check=False).returncode)

@@ -72,7 +72,7 @@ def test_start_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     _arm(guest, "refuse")
     with pytest.raises(ApiError, match=f"^Failed to start container unguarded: {_ERROR_PATTERN}"):
         guest.power("start")
-    within(10, "nothing of it is left", lambda: is_clean(guest.server, guest.name))
+    within(10, "the failed start is cleaned up", lambda: is_clean(guest.server, guest.name))
     assert not begun.exists()
     guest.power("start")
     assert begun.exists()
@@ -92,9 +92,9 @@ def test_start_aborts_if_daemon_crashes_before_filter(guest: Guest) -> None:
     _arm(guest, "fall")
     with pytest.raises(OSError):
         guest.power("start")
-    within(10, "liblxc gives up", lambda: "Failed to create the network" in log.read_text())
+    within(10, "liblxc aborts the start", lambda: "Failed to create the network" in log.read_text())
     assert not begun.exists()
     guest.server.kill()
     guest.server.start().wait_ready()
-    within(10, "nothing of it is left", lambda: is_clean(guest.server, guest.name))
+    within(10, "the failed start is cleaned up", lambda: is_clean(guest.server, guest.name))
     guest.power("start")

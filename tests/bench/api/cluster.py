@@ -324,7 +324,7 @@ def main() -> None:
     parser.add_argument("out", type=Path, help="JSON file for the results")
     parser.add_argument("--suites", nargs="+", choices=SUITES, default=SUITES)
     parser.add_argument("--requests", type=int, default=100, help="requests per sequential measurement")
-    parser.add_argument("--failovers", type=int, default=5, help="how often the leader is killed")
+    parser.add_argument("--failovers", type=int, default=5, help="number of times to kill the leader")
     parser.add_argument("--containers", type=int, default=200, help="containers in the scale suite")
     parser.add_argument("--profiles", type=int, default=1000, help="profiles in the scale suite")
     options = parser.parse_args()

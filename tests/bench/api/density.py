@@ -101,7 +101,7 @@ def main() -> None:
     parser.add_argument("program", help='"lxd", or the path of an lxd-node executable')
     parser.add_argument("dir", type=Path, help="empty working directory")
     parser.add_argument("out", type=Path, help="JSON file for the results")
-    parser.add_argument("--containers", type=int, default=300, help="at least 2")
+    parser.add_argument("--containers", type=int, default=300, help="number of containers (at least 2)")
     asyncio.run(run(parser.parse_args()))
 
 

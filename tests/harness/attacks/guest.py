@@ -46,7 +46,7 @@ def inside(guest: Guest) -> list[str]:
 
 def start(guest: Guest) -> int:
     guest.power("start")
-    within(10, "it hears signals", (guest.rootfs / "ready").exists)
+    within(10, "init is ready for signals", (guest.rootfs / "ready").exists)
     (guest.rootfs / "ready").rmdir()
     return int(guest.server.get(f"{guest.url}/state")["pid"])
 

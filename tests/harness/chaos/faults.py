@@ -138,7 +138,7 @@ class Faults:
     def damage(self) -> Callable[[], None] | None:
         """Corrupt one member's Raft files, but only while all are healthy: a majority's loss is unrecoverable."""
         try:
-            within(HEALTHY_TIMEOUT, "all vote", self._is_healthy)
+            within(HEALTHY_TIMEOUT, "all members are healthy", self._is_healthy)
         except AssertionError:
             return None
         [member] = self._some()
@@ -228,7 +228,7 @@ class Guest:
         try:
             if self.joined:
                 through.delete(f"/1.0/cluster/members/{self.guest.name}")
-                within(20, "it is a server of its own", lambda: not self.guest.get("/1.0/cluster")["enabled"])
+                within(20, "the guest is standalone", lambda: not self.guest.get("/1.0/cluster")["enabled"])
                 self.joined = False
             else:
                 self._cluster.join(self.guest, through)

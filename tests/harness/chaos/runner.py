@@ -137,7 +137,7 @@ class Chaos:
             return
         enough = self._answered() + ANSWERS
         with suppress(AssertionError):  # The cluster is slow or still degraded.
-            within(REST, "the clients are answered", lambda: self._answered() > enough)
+            within(REST, "the clients get responses", lambda: self._answered() > enough)
 
     def _answered(self) -> int:
         return sum(len(client.history) for client in self._clients)
@@ -240,13 +240,19 @@ def main() -> int:
     """Run the command line and return 0 if every run passed."""
     parser = argparse.ArgumentParser(prog="scripts/chaos", description=__doc__)
     parser.add_argument("--runs", type=int, default=1)
-    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000, help="of the first run")
-    parser.add_argument("--seconds", type=float, default=120.0, help="of faults, per run")
-    parser.add_argument("--members", type=int, choices=range(3, 8), help="(default: by the seed)")
+    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000, help="seed of the first run")
+    parser.add_argument("--seconds", type=float, default=120.0, help="duration of fault injection per run")
     parser.add_argument(
-        "--off", default="", help="for tests: sync, or rules of raft/consensus/message_checks.py, separated by commas"
+        "--members", type=int, choices=range(3, 8), help="cluster size (default: derived from the seed)"
     )
-    parser.add_argument("--only", action="append", default=[], metavar="FAULT", help="this kind, and no guest")
+    parser.add_argument(
+        "--off",
+        default="",
+        help="comma-separated checks to disable: sync, or rules of raft/consensus/message_checks.py",
+    )
+    parser.add_argument(
+        "--only", action="append", default=[], metavar="FAULT", help="inject only this fault; no guest joins"
+    )
     options = parser.parse_args()
     failed = 0
     for seed in range(options.seed, options.seed + options.runs):

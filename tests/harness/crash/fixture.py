@@ -95,7 +95,7 @@ class PersistentHost(Host):
 def hold_namespaces(server: Daemon, host: Host) -> subprocess.Popen[bytes]:
     """Give a server a persistent mount namespace. Return the process that holds it, which the caller must kill."""
     keeper = subprocess.Popen([*host.daemon_prefix, "sleep", "infinity"])
-    within(10, "a keeper of mounts", lambda: Path(f"/proc/{keeper.pid}/comm").read_text() == "sleep\n")
+    within(10, "the namespace holder runs", lambda: Path(f"/proc/{keeper.pid}/comm").read_text() == "sleep\n")
     server.host = PersistentHost(host.namespace, host.address, keeper.pid)
     return keeper
 
@@ -281,7 +281,7 @@ class CrashFixture:
         set_crash_point(self.server, death.line)
         command = threading.Thread(target=self._attempt, args=(work, outcome))
         command.start()
-        within(120, "the command ends", lambda: is_dead(self.server) or not command.is_alive())
+        within(120, "the command finishes", lambda: is_dead(self.server) or not command.is_alive())
         died = self._restart_if_crashed(death)
         command.join()
         assert (died and death.line != END) or outcome == ["done"], outcome
@@ -357,7 +357,7 @@ class CrashFixture:
             since = since if seen == before else time.monotonic()
             return time.monotonic() - since > _SETTLE_TIME
 
-        within(scaled_timeout(20), "nothing changes", rests)
+        within(scaled_timeout(20), "the state is stable", rests)
         return seen
 
     def _wait_for_state(self, what: str, *wanted: StateSnapshot) -> StateSnapshot:

@@ -102,7 +102,7 @@ class MembershipFixture:
         set_crash_point(victim, death.line)
         command = threading.Thread(target=self._attempt, args=(death.what, host))
         command.start()
-        within(150, "the command ends", lambda: is_dead(victim) or not command.is_alive())
+        within(150, "the command finishes", lambda: is_dead(victim) or not command.is_alive())
         died = restart_if_crashed(victim)
         command.join()
         self._repeat(death.what, host)
@@ -141,8 +141,8 @@ class MembershipFixture:
     def _check_removed(self) -> None:
         self._check_agreement(self.members)
         for member in self.members:
-            assert _is_untrusted(self.guest, member), f"{member.name} trusts the guest still"
-        within(scaled_timeout(15), "the guest is alone", lambda: not self.guest.get("/1.0/cluster")["enabled"])
+            assert _is_untrusted(self.guest, member), f"{member.name} still trusts the guest"
+        within(scaled_timeout(15), "the guest is standalone", lambda: not self.guest.get("/1.0/cluster")["enabled"])
         assert self.guest.get("/1.0/storage-pools") == []
         assert f"/1.0/networks/{BRIDGE['name']}" not in self.guest.get("/1.0/networks")
 
@@ -157,14 +157,14 @@ class MembershipFixture:
             for other in members:
                 within(
                     scaled_timeout(10),
-                    f"{member.name} talks to {other.name}",
+                    f"{member.name} can reach {other.name}",
                     lambda a=member, b=other: _can_forward(a, b),
                 )
-        within(scaled_timeout(10), "the documents are the same", lambda: _digests_match(members))
+        within(scaled_timeout(10), "the database digests match", lambda: _digests_match(members))
         view = View(recovery.read(members[0].directory / "raft").state)
         serving = {str(member.number) for _id, member in view.all(MEMBERS) if member.phase == "member"}
         for _id, definition in (*view.all(POOLS), *view.all(NETWORKS)):
-            assert set(definition.parts) == serving, f"{definition.name} has parts {definition.parts}"
+            assert set(definition.parts) == serving, f"{definition.name} has per-member state {definition.parts}"
 
 
 def _is_settled(member: Daemon, names: set[str]) -> bool:

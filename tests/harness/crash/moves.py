@@ -91,12 +91,12 @@ class MoveFixture:
         set_crash_point(victim, death.line)
         move = threading.Thread(target=self._attempt)
         move.start()
-        within(150, "the move ends", lambda: is_dead(victim) or not move.is_alive())
+        within(150, "the move finishes", lambda: is_dead(victim) or not move.is_alive())
         died = restart_if_crashed(victim)
         move.join()
         self._check()
         if self._holder() is source:
-            within(scaled_timeout(20), "it moves when it is asked again", self._move_again)
+            within(scaled_timeout(20), "the retried move succeeds", self._move_again)
             self._check()
         return died
 
@@ -126,10 +126,12 @@ class MoveFixture:
 
     def _check(self) -> None:
         """Assert that the container starts on its recorded member and left nothing on the other."""
-        within(scaled_timeout(20), "it starts", self._use)
+        within(scaled_timeout(20), "the container starts", self._use)
         for member in self.cluster.members:
             within(
-                scaled_timeout(20), f"{member.name} has what it should", lambda member=member: self._is_right(member)
+                scaled_timeout(20),
+                f"{member.name} has the expected state",
+                lambda member=member: self._is_right(member),
             )
 
     def _is_right(self, member: Daemon) -> bool:

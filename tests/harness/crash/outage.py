@@ -73,7 +73,7 @@ class Outage:
         order = Path(f"{self._server.directory}.steps")
         order.write_text(case.label)
         asked = self._clients.submit(self._act, case)
-        within(60, f"{case} ends or stands still", lambda: asked.done() or not order.exists())
+        within(60, f"{case} finishes or pauses", lambda: asked.done() or not order.exists())
         if not order.exists():
             return True
         order.unlink()
@@ -162,7 +162,7 @@ def _running(pool: str) -> str:
 def _persistent_problems(look: Callable[[], Iterable[str]]) -> list[str]:
     """Return the problems that persist for a few seconds. A ready daemon may still be removing partial volumes."""
     try:
-        within(6, "no faults", lambda: not list(look()))
+        within(6, "no problems remain", lambda: not list(look()))
     except AssertionError:
         return list(look())
     return []
@@ -194,8 +194,8 @@ def _options() -> argparse.Namespace:
     parser.add_argument("outage", choices=("power", "kill"))
     parser.add_argument("--pool", action="append", choices=list(POOLS))
     parser.add_argument("--operation", action="append", choices=list(operations()))
-    parser.add_argument("--first", type=int, default=1, help="of the steps of each operation")
-    parser.add_argument("--step", type=int, default=1, help="every so many; 0 for none")
+    parser.add_argument("--first", type=int, default=1, help="first step of each operation to test")
+    parser.add_argument("--step", type=int, default=1, help="test every Nth step; 0 for none")
     parser.add_argument("--only", nargs="+", default=[], type=lambda text: Case(*text.split(":")))
     return parser.parse_args()
 

@@ -71,7 +71,7 @@ class PowerLossFixture(CrashFixture):
         self.halt()
         self._disk.unmount()
         within(scaled_timeout(20), "no pool is in use", lambda: not pools & _loops().keys())
-        within(scaled_timeout(20), "no control groups", self._remove_cgroups)
+        within(scaled_timeout(20), "the cgroups are removed", self._remove_cgroups)
         for path in Path(self.server.extra["TMPDIR"]).iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         self._disk.thaw()

@@ -78,7 +78,7 @@ class Scene:
         with ThreadPoolExecutor() as threads:
             threads.submit(work)
             try:
-                within(20, "it has come that far", lambda: flag.read_text() == "held")
+                within(20, "the daemon reaches the pause point", lambda: flag.read_text() == "held")
                 yield
             finally:
                 flag.unlink(missing_ok=True)
@@ -89,7 +89,7 @@ class Scene:
         for member in self._others:
             member.signal(signal.SIGSTOP)
         try:
-            within(20, "it is alone", lambda: self.member.get("/internal/cluster/status")["missing"])
+            within(20, "the member has lost quorum", lambda: self.member.get("/internal/cluster/status")["missing"])
             yield
         finally:
             for member in self._others:
@@ -111,6 +111,6 @@ class Scene:
 def leading(cluster: Cluster) -> tuple[Daemon, list[Daemon]]:
     """Wait for three voters and return the leader and the followers."""
     members = "/1.0/cluster/members?recursion=1"
-    within(10, "all three vote", lambda: all(one["database"] for one in cluster[1].get(members)))
+    within(10, "all three members are voters", lambda: all(one["database"] for one in cluster[1].get(members)))
     leader = cluster.leader()
     return leader, [member for member in cluster.members if member is not leader]

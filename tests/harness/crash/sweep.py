@@ -15,14 +15,18 @@ def main() -> int:
     """Run the command line and return 0 if the invariants held after every crash."""
     parser = argparse.ArgumentParser(prog="scripts/every-line", description=__doc__)
     parser.add_argument("part", nargs="?", choices=("joins", "containers", "moves"), default="joins")
-    parser.add_argument("--operation", action="append", choices=list(containers.SCENARIOS), help="of containers")
-    parser.add_argument("--driver", choices=list(POOLS), default="dir", help="of the pools that containers are in")
     parser.add_argument(
-        "--power", action="store_true", help="of containers: cut the power, after each operation or (--below) at lines"
+        "--operation", action="append", choices=list(containers.SCENARIOS), help="container operation to test"
     )
-    parser.add_argument("--below", action="append", help="only lines of files below this folder, such as node/storage")
-    parser.add_argument("--first", type=int, default=0, help="of all deaths")
-    parser.add_argument("--step", type=int, default=1, help="every so many")
+    parser.add_argument("--driver", choices=list(POOLS), default="dir", help="storage driver of the containers")
+    parser.add_argument(
+        "--power", action="store_true", help="containers only: cut power after each operation, or at lines with --below"
+    )
+    parser.add_argument(
+        "--below", action="append", help="crash only in files under this directory, such as node/storage"
+    )
+    parser.add_argument("--first", type=int, default=0, help="index of the first crash point")
+    parser.add_argument("--step", type=int, default=1, help="test every Nth crash point")
     options = parser.parse_args()
     found: FixtureFactory = membership.open_fixture
     if options.part == "containers":

@@ -44,7 +44,7 @@ def measure(members: int) -> Scale:
     world.delay = DELAY
     world.disk_delay = lambda disk: world.rng.uniform(*SYNC)  # type: ignore[method-assign]
     world.bootstrap(members, voters)
-    assert world.run(10, lambda: world.leader() is not None), "no leader"
+    assert world.run(10, lambda: world.leader() is not None), "no leader was elected"
     world.run(2)
     sent, received, size = _idle(world, 10)
     commits = sorted(_commit(world) for _ in range(COMMITS))
@@ -75,7 +75,7 @@ def _commit(world: Simulation) -> float:
     change = increment_counter(world.members[number].running.state, number, "scale")
     began = world.now
     call = world.propose(number, change)
-    assert world.run(5, lambda: bool(call.results)), "no outcome"
+    assert world.run(5, lambda: bool(call.results)), "the proposal has no result"
     return (world.now - began) * 1000
 
 
@@ -86,7 +86,7 @@ def _election(world: Simulation) -> float:
     world.kill(leader.number)
     began = world.now
     next_one = lambda: (found := world.leader()) is not None and found.running.core.has_committed_in_term  # noqa: E731
-    assert world.run(20, next_one), "no leader"
+    assert world.run(20, next_one), "no new leader was elected"
     took = (world.now - began) * 1000
     world.start(leader.number)
     world.run(3)

@@ -27,15 +27,17 @@ def main() -> int:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/simulate", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100, help="how many (default: 100)")
-    parser.add_argument("--first", type=int, default=0, help="the first seed; one that failed repeats exactly")
-    parser.add_argument("--members", type=_count, help="3 to 100 (default: 3, 5 or 7, by the seed)")
+    parser.add_argument("--seeds", type=int, default=100, help="number of seeds (default: 100)")
+    parser.add_argument("--first", type=int, default=0, help="first seed; runs are reproducible by seed")
+    parser.add_argument("--members", type=_count, help="3 to 100 (default: 3, 5 or 7, derived from the seed)")
     parser.add_argument("--off", action="append", default=[], choices=RULES, metavar="RULE", help=", ".join(RULES))
     parser.add_argument(
-        "--only", action="append", default=[], choices=sorted({*FAULTS, "fail_syncs"}), help="these faults alone"
+        "--only", action="append", default=[], choices=sorted({*FAULTS, "fail_syncs"}), help="inject only these faults"
     )
-    parser.add_argument("--table", action="store_true", help="every rule switched off in turn: which seeds bite")
-    parser.add_argument("--scale", action="store_true", help="traffic, election and commit times up to 100 members")
+    parser.add_argument("--table", action="store_true", help="disable each safety rule in turn and list failing seeds")
+    parser.add_argument(
+        "--scale", action="store_true", help="measure traffic, election and commit times up to 100 members"
+    )
     return parser.parse_args()
 
 

@@ -57,7 +57,7 @@ class Counter:
         """Install the counting init and start the container."""
         self.api.call("POST", f"{self.url}/files?path=/sbin/init", _INIT, {"X-LXD-mode": "0755"})
         self.change("start")
-        within(60, "it counts", lambda: self.count() > 3)
+        within(60, "the counter is running", lambda: self.count() > 3)
 
     def change(self, action: str, **fields: Any) -> None:
         self.api.call("PUT", f"{self.url}/state", {"action": action} | fields, timeout=300)
@@ -75,7 +75,7 @@ class Counter:
 
     def wait_until_past(self, number: int) -> None:
         """Wait until the counter exceeds `number`."""
-        within(30, f"it counts on from {number}", lambda: number < self.count())
+        within(30, f"the counter exceeds {number}", lambda: number < self.count())
 
     def status_and_stateful(self) -> tuple[str, bool]:
         found = self.api.get(self.url)

@@ -51,7 +51,7 @@ class PgbenchDatabase:
         before = self.transaction_count()
         options = ("--quiet", "--unit=clients", "--uid=postgres", "--property=RuntimeMaxSec=20")
         self.run("systemd-run", *options, "sh", "-c", _CLIENTS)
-        within(scaled_timeout(10), "money moves", lambda: self.transaction_count() > before)
+        within(scaled_timeout(10), "pgbench commits transactions", lambda: self.transaction_count() > before)
         yield
         self.run("systemctl", "stop", "clients")
 

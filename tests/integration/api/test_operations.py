@@ -33,7 +33,7 @@ def monitor(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
         )
         # The monitor is connected once it has received an event.
         within(
-            10, "the monitor hears", lambda: cluster[1].get("/1.0/operations") is not None and _poke(cluster[1], out)
+            10, "the monitor is ready", lambda: cluster[1].get("/1.0/operations") is not None and _poke(cluster[1], out)
         )
         yield out
         running.kill()
@@ -80,14 +80,14 @@ def test_monitor_receives_events_from_all_members(cluster: Cluster, monitor: Pat
             if event["metadata"].get("id") == id and event["metadata"]["status_code"] == 200
         ]
 
-    within(5, "the end is heard", ends)
+    within(5, "the completion event arrives", ends)
     cluster[2].put("/1.0/containers/worker/state", {"action": "freeze"})
     cluster[2].put("/1.0/containers/worker/state", {"action": "unfreeze"})
 
     def actions() -> list[str]:
         return [event["metadata"]["action"] for event in received_events(monitor) if event["type"] == "lifecycle"]
 
-    within(5, "lifecycle events are heard", lambda: "container-resumed" in actions())
+    within(5, "the lifecycle events arrive", lambda: "container-resumed" in actions())
     assert actions().count("container-paused") == actions().count("container-resumed") == 1
 
 
@@ -97,7 +97,7 @@ def test_operations_of_crashed_member_fail(cluster: Cluster, monitor: Path) -> N
     id = url.rpartition("/")[2]
     within(
         5,
-        "the operation is heard",
+        "the operation event arrives",
         lambda: any(event["metadata"].get("id") == id for event in received_events(monitor)),
     )
     cluster[3].kill()
@@ -112,13 +112,13 @@ def test_operations_of_crashed_member_fail(cluster: Cluster, monitor: Path) -> N
             "",
         )
 
-    assert within(15, "its failure is heard", failure) == "member m3 restarted or went offline"
+    assert within(15, "the failure event arrives", failure) == "member m3 restarted or went offline"
     # One for the disconnect, one for the failed reconnect.
     assert cluster[1].output().count("cannot receive events") <= 2
     leader = cluster.leader()
-    within(5, "it is told", lambda: leader.output().count("a member is offline") == 1)
+    within(5, "the leader logs that m3 is offline", lambda: leader.output().count("a member is offline") == 1)
     cluster[3].start().wait_ready()
-    within(5, "its return is told", lambda: "a member is online again" in leader.output())
-    within(10, "the new start is known", lambda: cluster[1].get(url)["status"] == "Failure")
+    within(5, "the leader logs that m3 is online", lambda: "a member is online again" in leader.output())
+    within(10, "the operation fails after the restart", lambda: cluster[1].get(url)["status"] == "Failure")
     for member in cluster.members:
         assert member.get(f"{url}/wait")["err"] in ("member m3 restarted or went offline", "the daemon was restarted")

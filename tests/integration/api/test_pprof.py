@@ -29,7 +29,7 @@ def debugged(server: Daemon) -> Iterator[Daemon]:
     """A server with `core.debug_address` set."""
     server.patch("/1.0", {"config": {"core.debug_address": ":8444"}})
     try:
-        within(5, "it listens", lambda: fetch(server, "")[0] == 200)
+        within(5, "the debug listener is up", lambda: fetch(server, "")[0] == 200)
         yield server
     finally:
         server.patch("/1.0", {"config": {"core.debug_address": ""}})
@@ -68,6 +68,6 @@ def test_debug_address_toggles_listener_and_rejects_port_in_use(server: Daemon) 
         server.patch("/1.0", {"config": {"core.debug_address": taken}})
     assert "core.debug_address" not in server.get("/1.0")["config"]
     server.patch("/1.0", {"config": {"core.debug_address": ADDRESS}})
-    within(5, "it listens", lambda: fetch(server, "")[0] == 200)
+    within(5, "the debug listener is up", lambda: fetch(server, "")[0] == 200)
     server.patch("/1.0", {"config": {"core.debug_address": ""}})
-    within(5, "it is closed", lambda: fetch(server, "")[0] == 0)
+    within(5, "the debug listener is closed", lambda: fetch(server, "")[0] == 0)

@@ -146,7 +146,7 @@ def test_domains_and_expiry_are_enforced(cluster: Cluster, candid: FakeCandid) -
     assert ask(cluster[1], "/1.0", log_in(cluster[1], candid, "eve@elsewhere"))[0] == 401
     login, begun = log_in(cluster[2], candid, "alice@example"), time.monotonic()
     assert ask(cluster[2], "/1.0", login)[0] == 200
-    within(9, "the login ends", lambda: ask(cluster[2], "/1.0", login)[0] == 401)
+    within(9, "the login expires", lambda: ask(cluster[2], "/1.0", login)[0] == 401)
     assert time.monotonic() - begun > 4
 
 
@@ -158,7 +158,7 @@ def test_candid_config_change_ends_logins_and_event_streams(cluster: Cluster, ca
         time.sleep(0.5)
         assert not monitor.has_ended  # Unrelated settings do not end the login.
         configure(cluster[3], **{"candid.domains": "example"})
-        within(5, "nobody listens any more", lambda: monitor.has_ended)
+        within(5, "the event stream is closed", lambda: monitor.has_ended)
     assert ask(cluster[1], "/1.0", login)[0] == 401
     cluster[2].lxc("remote", "remove", "corp")
 

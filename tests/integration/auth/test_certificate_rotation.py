@@ -30,7 +30,7 @@ def three(directory: Path) -> Iterator[Cluster]:
     made = Cluster(directory / "t", 3, f"lxdk{os.getpid() % 1000}", "10.102.0")
     try:
         made.start().form(storage_pools=[POOL])
-        within(15, "three vote", lambda: all(one["database"] for one in members(made[1])))
+        within(15, "there are three voters", lambda: all(one["database"] for one in members(made[1])))
         yield made
     finally:
         made.stop()
@@ -61,7 +61,11 @@ def body(pair: KeyPair) -> dict[str, str]:
 def wait_all_present(cluster: Cluster, fingerprint: str) -> None:
     """Wait until every member presents and reports the given certificate."""
     for member in cluster.members:
-        within(10, f"{member.name} shows it", lambda member=member: presented_fingerprint(member) == fingerprint)
+        within(
+            10,
+            f"{member.name} presents the certificate",
+            lambda member=member: presented_fingerprint(member) == fingerprint,
+        )
         assert member.get("/1.0")["environment"]["certificate_fingerprint"] == fingerprint
         assert (member.directory / "cluster.key").stat().st_mode & 0o077 == 0
 
@@ -87,9 +91,9 @@ def test_cluster_certificate_is_replaced_while_leader_is_offline(three: Cluster,
     here = [member for member in three.members if member is not away]
     away.kill()
     pair = generate()
-    within(10, "there is another leader", lambda: here[0].get("/internal/cluster/status")["leader"] != away.name)
+    within(10, "a new leader is elected", lambda: here[0].get("/internal/cluster/status")["leader"] != away.name)
     here[0].lxc("cluster", "update-certificate", *save_pair(tmp_path, pair))
-    within(5, "the other one shows it", lambda: presented_fingerprint(here[1]) == pair.fingerprint)
+    within(5, "the other member presents the certificate", lambda: presented_fingerprint(here[1]) == pair.fingerprint)
     assert here[1].get(f"/1.0/cluster/members/{here[0].name}")["status"] == "Online"
     away.start().wait_ready(30)
     wait_all_present(three, pair.fingerprint)
@@ -119,7 +123,9 @@ def test_members_agree_after_crash_during_certificate_replacement(three: Cluster
     kill_during(dying, "/1.0/cluster/certificate", body(pair), delay)
     dying.start().wait_ready(30)
     agreed = within(
-        10, "they agree", lambda: len(found := {presented_fingerprint(one) for one in three.members}) == 1 and found
+        10,
+        "all members present the same certificate",
+        lambda: len(found := {presented_fingerprint(one) for one in three.members}) == 1 and found,
     ).pop()
     assert agreed in (before, pair.fingerprint)
     wait_all_present(three, agreed)
@@ -211,7 +217,11 @@ def test_member_key_is_not_replaced_while_peer_is_offline(three: Cluster) -> Non
     three[3].kill()
     away = "Nothing was changed: m3 must know the new key before it is used"
     wanted = {"certificate": pair.certificate, "key": pair.key}
-    within(10, "it is refused", lambda: away in three[2].request("PUT", "/internal/certificate", wanted)[2].decode())
+    within(
+        10,
+        "the request is rejected",
+        lambda: away in three[2].request("PUT", "/internal/certificate", wanted)[2].decode(),
+    )
     assert (three[2].directory / "server.crt").read_text() == before
     three[3].start().wait_ready(30)
     all_write(three, "after-away")
@@ -314,7 +324,7 @@ def test_peer_disconnect_or_invalid_hello_is_harmless(three: Cluster) -> None:
     address = three[1].address.removesuffix(":8443")
     subprocess.run([*enter, sys.executable, "-c", _HANG_UP, address, str(three[2].directory)], check=True, timeout=30)
     refused = "the peer sent cluster other"
-    within(5, "the last hello was refused", lambda: refused in three[1].output())
+    within(5, "the last hello is rejected", lambda: refused in three[1].output())
     all_write(three, "after-hang-up")
 
 
@@ -348,12 +358,16 @@ def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: P
         keys = thief.directory
         (tmp_path / "as").mkdir()
         for pair in ("server", "cluster"):
-            keypair.save(tmp_path / "as", "server", keypair.load(keys, pair) or pytest.fail(f"{pair} is not there"))
+            keypair.save(
+                tmp_path / "as", "server", keypair.load(keys, pair) or pytest.fail(f"the {pair} key pair is missing")
+            )
             assert reads_as(first, tmp_path / "as") == ("200" if pair == "server" else "403")
         first.command("cluster", "remove", "--force", thief.name)
         assert reads_as(first, keys) == "403"
         within(
-            5, "all show another one", lambda: before != presented_fingerprint(first) == presented_fingerprint(second)
+            5,
+            "both members present a new certificate",
+            lambda: before != presented_fingerprint(first) == presented_fingerprint(second),
         )
         # The removed member takes an offline member's address and presents the old cluster certificate.
         second.kill()
@@ -361,6 +375,6 @@ def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: P
         assert subprocess.run(argv, capture_output=True, text=True, timeout=60).stdout == ""
         second.start().wait_ready(30)
         for member in (first, second):
-            within(10, "it can write", lambda member=member: write(member, {"name": f"by-{member.name}"}))
+            within(10, "the member accepts writes", lambda member=member: write(member, {"name": f"by-{member.name}"}))
     finally:
         made.stop()

@@ -80,7 +80,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
         first.terminate()
         first.program = program
         first.start().wait_ready()
-        within(10, "it has tried", lambda: "own key is still the cluster's" in first.output())
+        within(10, "m1 has tried to replace its key", lambda: "own key is still the cluster's" in first.output())
         yield made
     finally:
         made.stop()
@@ -96,7 +96,7 @@ def _auth_of_second(two: Cluster) -> str:
 def test_force_removed_member_cannot_impersonate_first_member(two: Cluster) -> None:
     """Regression: replacing the cluster key must not make the old shared key look private."""
     two[1].delete("/1.0/cluster/members/m2?force=1")
-    within(10, "the removed one is a stranger", lambda: _auth_of_second(two) == "untrusted")
+    within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
 
 
 def test_member_key_is_replaced_even_after_cluster_key_changed(two: Cluster) -> None:
@@ -106,7 +106,7 @@ def test_member_key_is_replaced_even_after_cluster_key_changed(two: Cluster) -> 
     first.terminate()
     first.start().wait_ready()
     first.delete("/1.0/cluster/members/m2?force=1")
-    within(10, "the removed one is a stranger", lambda: _auth_of_second(two) == "untrusted")
+    within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
 
 
 @contextmanager
@@ -120,7 +120,7 @@ def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
         assert second.stdout and second.stdout.readline() == "connected\n"
         two[1].delete("/1.0/cluster/members/m2?force=1")
-        within(10, "the removed one is a stranger", lambda: _auth_of_second(two) == "untrusted")
+        within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
         yield said
         said += second.communicate(timeout=20)[0].split()
 
@@ -133,7 +133,7 @@ def test_request_started_with_revoked_key_is_rejected(two: Cluster) -> None:
 
 def test_token_is_revoked_with_key_whatever_requestor_it_names(two: Cluster) -> None:
     with _across_the_removal(two, _TOKEN):
-        within(5, "it is withdrawn", lambda: not two[1].get("/1.0/operations").get("running"))
+        within(5, "the token is revoked", lambda: not two[1].get("/1.0/operations").get("running"))
 
 
 def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
@@ -147,7 +147,7 @@ def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
 def test_failed_key_write_does_not_crash_daemon(two: Cluster) -> None:
     (two[1].directory / "server.new.new").symlink_to("/dev/full")
     two[1].delete("/1.0/cluster/members/m2?force=1")
-    within(10, "it has tried", lambda: "No space left on device" in two[1].output())
+    within(10, "m1 logs the failed key write", lambda: "No space left on device" in two[1].output())
     two[1].post("/1.0/profiles", {"name": "marker"})
 
 
@@ -163,7 +163,7 @@ def test_same_key_pair_cannot_serve_member_and_cluster(directory: Path, order: i
         two.start().form(storage_pools=[POOL])
         two[1].put(*earlier)
         status = two[1].request("PUT", *later)[0]
-        within(10, "the second has it", lambda: _cluster_key(two[2]) == _cluster_key(two[1]))
+        within(10, "m2 has the same cluster key", lambda: _cluster_key(two[2]) == _cluster_key(two[1]))
         two[2].terminate()
         two[1].delete("/1.0/cluster/members/m2?force=1")
         assert (_auth_of_second(two), status) == ("untrusted", 400)

@@ -74,7 +74,7 @@ def test_member_that_joined_with_cluster_key_replaces_it(directory: Path) -> Non
         assert known is not None
         two[2].put("/internal/certificate", {"certificate": _certified_again(known).certificate, "key": known.key})
         two.join(two[2])
-        within(10, "it has its own", lambda: (two[2].directory / "server.key").read_text() != known.key)
+        within(10, "m2 has its own key", lambda: (two[2].directory / "server.key").read_text() != known.key)
         two[2].post("/1.0/profiles", {"name": "marker"})
     finally:
         two.stop()
@@ -87,7 +87,11 @@ def test_forced_removal_warns_about_custom_certificate(directory: Path) -> None:
         two.start().form(storage_pools=[POOL])
         body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
         two[1].put("/1.0/cluster/certificate", body)
-        within(10, "it is shown", lambda: two[1].get("/1.0")["environment"]["certificate"] == pair.certificate)
+        within(
+            10,
+            "the new certificate is in use",
+            lambda: two[1].get("/1.0")["environment"]["certificate"] == pair.certificate,
+        )
         assert b"Replace both" in two[1].command("cluster", "remove", "--force", "m2").stdout
     finally:
         two.stop()

@@ -53,7 +53,7 @@ def test_client_revoked_during_downtime_is_untrusted(cluster: Cluster, tmp_path:
     save(tmp_path, "client", pair)
     cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
     path = f"/1.0/certificates/{pair.fingerprint}"
-    within(5, "all trust the client", lambda: away.get(path))
+    within(5, "the member trusts the client", lambda: away.get(path))
     away.stop()
     cluster[1].delete(path)
     others = cluster[1], cluster[2]
@@ -111,7 +111,7 @@ def test_pending_joiner_can_be_removed(cluster: Cluster, tmp_path: Path, options
     given = (cluster[1].directory / "cluster.key").read_text()
     cluster[1].command("cluster", "remove", name, *options)
     key = cluster[1].directory / "cluster.key"
-    within(5, "it has another key if it was forced", lambda: (key.read_text() != given) == bool(options))
+    within(5, "the cluster key changes only on forced removal", lambda: (key.read_text() != given) == bool(options))
     assert _status(_post(cluster[1], tmp_path, "/1.0/profiles", {"name": name})) == 403
 
 

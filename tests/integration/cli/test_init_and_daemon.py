@@ -52,7 +52,7 @@ def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     assert json.loads(out(first, "cluster", "show", "beta", "--format", "json"))[0]["role"] == "spare"
 
     assert "beta was removed" in out(first, "cluster", "remove", "beta")
-    within(10, "beta is a server of its own", lambda: not second.get("/1.0/cluster")["enabled"])
+    within(10, "beta is standalone", lambda: not second.get("/1.0/cluster")["enabled"])
     gone = first.command("cluster", "show", "beta", check=False)
     assert (gone.returncode, gone.stderr.decode().strip()) == (
         1,

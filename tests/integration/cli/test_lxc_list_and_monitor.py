@@ -80,6 +80,6 @@ def test_lifecycle_events_reach_every_member_once(cluster: Cluster, containers: 
         cluster[3].put("/1.0/containers/on-m2/state", {"action": "restart", "force": True})
         expected = ["container-paused", "container-resumed", "container-stopped", "container-started"]
         for heard in (first, third):
-            within(10, "all events came", lambda heard=heard: len(events(heard)) >= len(expected))
+            within(10, "all events arrive", lambda heard=heard: len(events(heard)) >= len(expected))
             assert [one["action"] for one in events(heard)] == expected
             assert {one["source"] for one in events(heard)} == {"/1.0/containers/on-m2"}

@@ -53,7 +53,7 @@ def _restored(server: Daemon, method: str, path: str, body: object = None) -> It
     with ThreadPoolExecutor() as threads:
         answer = threads.submit(server.call, method, path, body)
         try:
-            within(10, "it waits", waits.exists)
+            within(10, "the request is paused", waits.exists)
             backup = server.request("GET", "/internal/cluster/backup")[2]
         finally:
             flag.unlink()
@@ -138,7 +138,7 @@ def test_restore_without_database_keeps_certificate_and_is_joinable(two: Cluster
     first.start().wait_ready()
     shown = first.get("/1.0")["environment"]["certificate"]
     first.post("/internal/cluster/restore", backup)
-    within(10, "it has a key of its own", lambda: (first.directory / "server.crt").read_text() != shown)
+    within(10, "the server has its own key", lambda: (first.directory / "server.crt").read_text() != shown)
     first.terminate()
     first.start().wait_ready()
     assert first.get("/1.0")["environment"]["certificate"] == shown
@@ -153,9 +153,13 @@ def test_members_joined_after_backup_do_not_form_second_cluster(directory: Path)
         backup = first.request("GET", "/internal/cluster/backup")[2]
         for member in later:
             made.join(member)
-        within(15, "three vote", lambda: len(first.get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        within(15, "there are three voters", lambda: len(first.get("/internal/cluster/status")["raft"]["voters"]) == 3)
         first.post("/internal/cluster/restore", backup)
-        within(10, "it is told", lambda: b"no longer part of" in later[0].request("GET", "/1.0/cluster/members/m2")[2])
+        within(
+            10,
+            "m2 reports its exclusion",
+            lambda: b"no longer part of" in later[0].request("GET", "/1.0/cluster/members/m2")[2],
+        )
         with pytest.raises(ApiError, match="no longer includes this server"):
             later[0].post(_POOLS, {"name": "other", "driver": "dir"})
     finally:

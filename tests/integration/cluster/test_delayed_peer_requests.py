@@ -55,7 +55,7 @@ def _held(member: Daemon, step: str, spared: str = "nothing") -> Iterator[None]:
         yield
     finally:
         flag.unlink()
-    within(10, "the step is done", lambda: "done late" in member.output())
+    within(10, "the delayed step completes", lambda: "done late" in member.output())
 
 
 def _lose_store(member: Daemon) -> Daemon:
@@ -68,7 +68,7 @@ def test_delayed_reset_spares_rejoined_server(cluster: Cluster) -> None:
     _first, slow, removed = cluster.members
     with ThreadPoolExecutor() as threads, _held(slow, "MemberRemovals._request_reset"):
         threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
-        within(20, "it has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
+        within(20, "the member has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
         cluster.join(removed)
     assert removed.get("/1.0/cluster")["enabled"]
 
@@ -79,13 +79,13 @@ def test_resync_succeeds_when_peer_knows_old_member_id(cluster: Cluster) -> None
         away.terminate()
         first.delete(f"/1.0/cluster/members/{lost.name}")
         cluster.join(lost)
-        within(15, "all three vote again", lambda: len(voters(first)) == 3)
+        within(15, "there are three voters again", lambda: len(voters(first)) == 3)
         lost.kill()
         first.terminate()
         shutil.rmtree(lost.directory / "raft")
         lost.start()
         away.start()
-        within(20, "it is asked before it has caught up", lambda: "begun early" in away.output())
+        within(20, "the stale peer receives the resync request", lambda: "begun early" in away.output())
         first.start().wait_ready()
     lost.wait_ready()
 
@@ -95,10 +95,10 @@ def test_delayed_reset_does_not_complete_later_removal(cluster: Cluster) -> None
     with ThreadPoolExecutor() as threads, _held(first, "MemberRemovals._wait_until"):
         with _held(slow, "MemberRemovals._request_reset"):
             threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
-            within(20, "it has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
+            within(20, "the member has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
             cluster.join(removed)
             threads.submit(first.delete, f"/1.0/cluster/members/{removed.name}")
-            within(20, "it is leaving again", lambda: "begun early" in first.output())
+            within(20, "the second removal has begun", lambda: "begun early" in first.output())
         assert removed.get("/1.0/cluster")["enabled"]
 
 
@@ -107,12 +107,12 @@ def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
     first, slow, lost = cluster.members
     with _held(slow, "Membership.begin_resync", spared="unknown"):
         _lose_store(lost).wait_ready(40)
-        within(15, "it votes", lambda: len(voters(slow)) == 3)
+        within(15, "the resynced member is a voter", lambda: len(voters(slow)) == 3)
         while (leader := cluster.leader()) is not slow:  # A leader keeps its vote anyway.
             leader.kill()
             leader.start().wait_ready()
         first.kill()
-    within(10, "two of three take changes", lambda: slow.post("/1.0/profiles", {"name": "after"}) or True)
+    within(10, "two of three members accept writes", lambda: slow.post("/1.0/profiles", {"name": "after"}) or True)
     assert len(voters(slow)) == 3
 
 
@@ -120,6 +120,6 @@ def test_member_removed_during_resync_logs_remedy(cluster: Cluster) -> None:
     first, _second, lost = cluster.members
     with _held(lost, "Resync._dial"):
         _lose_store(lost)
-        within(20, "its loss is recorded", lambda: "begun early" in lost.output())
+        within(20, "the database loss is recorded", lambda: "begun early" in lost.output())
         first.delete(f"/1.0/cluster/members/{lost.name}?force=1")
-    within(20, "it gives up", lambda: "No other member has a copy" in lost.output())
+    within(20, "the member aborts the resync", lambda: "No other member has a copy" in lost.output())

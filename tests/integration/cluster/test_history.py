@@ -93,7 +93,7 @@ def test_history_shows_who_stopped_container(cluster: Cluster, cluster_fingerpri
         cluster[2].put(f"{url}/state", {"action": "start"})
         since = newest(cluster[1])
         cluster[3].lxc("exec", "ended", "--", "poweroff", "-f", check=False)
-        within(10, "its end", lambda: cluster[3].get(url)["status"] == "Stopped")
+        within(10, "the container has stopped", lambda: cluster[3].get(url)["status"] == "Stopped")
         rows = [(row["author"], row["request"]) for row in history(cluster[3], "--object", url, "--since", "0")]
         assert ("unix:0", "start container ended") in rows and ("unix:0", "stop container ended") in rows
         own = history(cluster[3], "--since", str(since))
@@ -181,7 +181,7 @@ def test_history_is_complete_after_all_members_crash(cluster: Cluster) -> None:
         assert [after["description"] for _before, after in changes] == wanted[1:]
         assert [before and before["description"] for before, _after in changes] == wanted[:-1]
         assert rows[: len(alone)] == alone
-    assert len(alone) >= 20, "what a majority acknowledged is in the files of one that was killed"
+    assert len(alone) >= 20, "the killed member's history files lack acknowledged changes"
 
 
 def history_of_files(member: Daemon, *options: str) -> list[dict[str, Any]]:
@@ -190,7 +190,7 @@ def history_of_files(member: Daemon, *options: str) -> list[dict[str, Any]]:
 
 def test_returning_member_backfills_history(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers", {"name": "away", "source": {"type": "none"}})
-    within(10, "all have it", lambda: newest(cluster[3]) >= newest(cluster[1]))
+    within(10, "m3 has caught up", lambda: newest(cluster[3]) >= newest(cluster[1]))
     since = newest(cluster[3])
     cluster[3].kill()
     cluster[1].post("/1.0/profiles", {"name": "large"})
@@ -198,7 +198,7 @@ def test_returning_member_backfills_history(cluster: Cluster) -> None:
         cluster[1].put("/1.0/profiles/large", {"config": {"user.large": f"{number} " + "x" * 200_000}})
         cluster[1].patch("/1.0/containers/away", {"config": {"user.step": str(number)}})
     cluster[3].start().wait_ready(30)
-    within(30, "m3 has all", lambda: newest(cluster[3]) >= newest(cluster[1]))
+    within(30, "m3 has the full history", lambda: newest(cluster[3]) >= newest(cluster[1]))
     events = listen(cluster[3], str(since), 50)
     assert {event["type"] for event in events} == {"lifecycle"}
     assert [event["id"] for event in events] == [event["id"] for event in listen(cluster[2], str(since), 50)]
@@ -215,7 +215,7 @@ def test_old_history_expires(cluster: Cluster) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.history_days": "0"}})
     try:
         for member in cluster.members:
-            within(5, "the files are gone", lambda member=member: not _files(member) & old[member.name])
+            within(5, "the old files are deleted", lambda member=member: not _files(member) & old[member.name])
         assert [set(row) for row in history(cluster[2], "--since", "0")] == [{"gap"}]
     finally:
         cluster[1].patch("/1.0", {"config": {"cluster.history_days": "30"}})

@@ -127,7 +127,7 @@ def test_placement_avoids_member_that_just_crashed(cluster: Cluster, names: list
         cluster[2].lxc("init", "bb", names[2])
         assert cluster[2].get(f"/1.0/containers/{names[2]}")["location"] in ("m1", "m2")
         users = cluster[2].get("/1.0/storage-pools/default")["used_by"]
-        assert {f"/1.0/containers/{name}" for name in names} <= set(users), "those of all members"
+        assert {f"/1.0/containers/{name}" for name in names} <= set(users), "used_by must cover all members"
     finally:
         cluster[3].start().wait_ready()
 
@@ -146,7 +146,7 @@ def test_profile_change_applies_on_another_member(cluster: Cluster, names: list[
     cluster[1].post("/1.0/containers?target=m2", body)
     cluster[1].put(f"/1.0/containers/{names[0]}/state", {"action": "start"})
     cluster[3].put("/1.0/profiles/limited", {"config": {"limits.processes": "77"}})
-    within(5, "the limit", lambda: _processes(names[0]) == {"77"})
+    within(5, "the process limit is applied", lambda: _processes(names[0]) == {"77"})
     cluster[1].lxc("delete", "--force", names[0])
     cluster[1].delete("/1.0/profiles/limited")
 
@@ -165,11 +165,11 @@ def test_container_survives_crash_of_its_member_daemon(cluster: Cluster, names: 
     assert cluster[1].get(f"/1.0/containers/{names[0]}")["location"] == "m3"
     assert cluster[1].request("GET", f"/1.0/containers/{names[0]}/state")[0] == 503
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
-    within(10, "the error", lambda: _status(cluster, names[0]) == "Error")
+    within(10, "the container status is Error", lambda: _status(cluster, names[0]) == "Error")
     cluster[3].start().wait_ready()
-    state = within(10, "the state", lambda: cluster[1].get(f"/1.0/containers/{names[0]}/state"))
+    state = within(10, "the container state is available", lambda: cluster[1].get(f"/1.0/containers/{names[0]}/state"))
     assert (state["pid"], state["status"]) == (pid, "Running")
-    within(5, "no error", lambda: _status(cluster, names[0]) == "Running")
+    within(5, "the container status is Running", lambda: _status(cluster, names[0]) == "Running")
 
 
 def _status(cluster: Cluster, name: str) -> str:

@@ -91,7 +91,7 @@ def _held(two: Cluster, word: str) -> Iterator[Future[Any]]:
     flag.touch()
     try:
         join = threads.submit(joiner.put, "/1.0/cluster", two.join_request(joiner))
-        within(15, "the join waits", lambda: f"after {word}" in joiner.output())
+        within(15, "the join is paused", lambda: f"after {word}" in joiner.output())
         yield join
     finally:
         flag.unlink()
@@ -112,7 +112,7 @@ def test_join_with_late_final_commit_is_not_rolled_back(two: Cluster) -> None:
         slow.touch()
     wait([join], 13)  # Longer than two commit timeouts.
     slow.unlink()
-    within(10, "it is a member", lambda: len(first.get("/1.0/cluster/members")) == 2)
+    within(10, "the joiner is a member", lambda: len(first.get("/1.0/cluster/members")) == 2)
     join.result()
     assert joiner.get("/1.0/cluster")["enabled"]
 
@@ -192,7 +192,7 @@ def test_removal_with_late_first_commit_is_rolled_back(two: Cluster) -> None:
     def phases() -> set[str]:
         return {one["phase"] for one in first.get("/internal/cluster/status")["members"]}
 
-    within(20, "both are members", lambda: phases() == {"member"})
+    within(20, "both servers are members", lambda: phases() == {"member"})
 
 
 def test_join_during_bootstrap_is_rejected(two: Cluster) -> None:
@@ -202,7 +202,7 @@ def test_join_during_bootstrap_is_rejected(two: Cluster) -> None:
     slow.touch()
     with ThreadPoolExecutor() as threads:
         founding = threads.submit(joiner.put, "/1.0/cluster", {"enabled": True, "server_name": "own"})
-        within(3, "it is founding", (joiner.directory / "cluster.key").exists)
+        within(3, "the bootstrap has begun", (joiner.directory / "cluster.key").exists)
         join = threads.submit(joiner.put, "/1.0/cluster", two.join_request(joiner))
         wait([join], 1)
         slow.unlink()
@@ -238,7 +238,7 @@ def test_joiner_never_receives_first_member_key(two: Cluster, word: str, error: 
     joiner, first = two.members
     _fail_to_bootstrap(two, word, error)
     Path(f"{first.directory}.{word}").unlink()
-    within(10, "it is founded", lambda: first.get("/1.0/cluster")["enabled"])
+    within(10, "the cluster is bootstrapped", lambda: first.get("/1.0/cluster")["enabled"])
     joiner.stop()
     shutil.rmtree(joiner.directory)
     joiner.start().wait_ready()

@@ -45,9 +45,9 @@ def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
     join_at_once(eleven, eleven.members[1:])
     everybody = {member.name for member in eleven.members}
     for member in eleven.members:
-        within(10, "everybody is seen", lambda member=member: names(member) == everybody)
+        within(10, "all members are listed", lambda member=member: names(member) == everybody)
         assert set(member.get("/1.0/storage-pools/default")["locations"]) == everybody
-    within(15, "three vote", lambda: sum(votes(eleven[1])) == 3)
+    within(15, "there are three voters", lambda: sum(votes(eleven[1])) == 3)
 
 
 @pytest.mark.parametrize("delay", [0.02, 0.1, 0.2, 0.3, 0.45])
@@ -64,7 +64,7 @@ def test_joiner_crash_leaves_clean_server_or_member(two: Cluster, delay: float) 
         assert joiner.get("/1.0/storage-pools") == []
         joiner.put("/1.0/cluster", wanted)
     for member in (two[1], joiner):
-        within(10, "both see both", lambda member=member: names(member) == {"m1", "m2"})
+        within(10, "both members are listed", lambda member=member: names(member) == {"m1", "m2"})
     joiner.post("/1.0/profiles", {"name": "through-the-joiner"})
     assert "/1.0/profiles/through-the-joiner" in two[1].get("/1.0/profiles")
 
@@ -74,7 +74,7 @@ def test_member_removes_itself(two: Cluster) -> None:
     two.join(leaving)
     assert leaving.command("cluster", "remove", "m2").stdout.decode() == "m2 was removed\n"
     assert names(first) == {"m1"}
-    within(10, "it is a server of its own", lambda: not leaving.get("/1.0/cluster")["enabled"])
+    within(10, "the removed member is standalone", lambda: not leaving.get("/1.0/cluster")["enabled"])
 
 
 def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path) -> None:
@@ -86,13 +86,13 @@ def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path
             found: list[int] = first.get("/internal/cluster/status")["raft"]["voters"]
             return found
 
-        within(15, "all vote", lambda: len(voters()) == 3)
+        within(15, "all members are voters", lambda: len(voters()) == 3)
         third.kill()
         with pytest.raises(ApiError, match="Remove it with force"):
             first.delete("/1.0/cluster/members/m3")
         assert {one["phase"] for one in first.get("/internal/cluster/status")["members"]} == {"member"}
         third.start().wait_ready(30)
-        within(15, "all vote again", lambda: len(voters()) == 3)
+        within(15, "all members are voters again", lambda: len(voters()) == 3)
     finally:
         made.stop()
 
@@ -111,7 +111,7 @@ def test_join_survives_leader_crash(two: Cluster, delay: float) -> None:
     if not joiner.get("/1.0/cluster")["enabled"]:
         joiner.put("/1.0/cluster", wanted)
     for member in (leader, joiner):
-        within(15, "both see both", lambda member=member: names(member) == {"m1", "m2"})
+        within(15, "both members are listed", lambda member=member: names(member) == {"m1", "m2"})
 
 
 def attempt(joiner: Daemon, wanted: dict[str, object]) -> None:
@@ -131,7 +131,7 @@ def test_member_changes_port_live(two: Cluster) -> None:
     assert shown["url"] == f"https://{moved}"
     two[1].kill()
     two[1].start().wait_ready(30)
-    within(10, "they are linked", lambda: not joiner.get("/internal/cluster/status")["missing"])
+    within(10, "the members are connected", lambda: not joiner.get("/internal/cluster/status")["missing"])
     joiner.post("/1.0/profiles", {"name": "moved"})
     assert "/1.0/profiles/moved" in two[1].get("/1.0/profiles")
 
@@ -173,9 +173,9 @@ def test_event_listener_receives_cluster_events_after_join(two: Cluster) -> None
             [*host_of(joiner).enter, "lxc", "monitor", "--type", "operation"], env=joiner.environment, stdout=output
         )
     try:
-        within(10, "it listens", lambda: _websockets(joiner))
+        within(10, "the event listener is connected", lambda: _websockets(joiner))
         two.join(joiner)
-        within(10, "operations of the other member are heard", lambda: _operation(first) in heard.read_text())
+        within(10, "the other member's operation events arrive", lambda: _operation(first) in heard.read_text())
     finally:
         listener.kill()
         listener.wait(10)

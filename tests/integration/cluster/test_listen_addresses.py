@@ -95,10 +95,10 @@ def test_members_use_cluster_address_and_clients_use_either(two: Cluster) -> Non
     address = ["10.101.0.2/24", "dev", "eth0"]
     run("ip", "-n", host_of(two[2]).namespace, "addr", "del", *address)
     two[2].start().wait_ready(30)
-    within(5, "the other address is listened on", lambda: responds(two[1], internal_address(two[2])))
+    within(5, "m2 listens on its cluster address", lambda: responds(two[1], internal_address(two[2])))
     assert not responds(two[1], two[2].address)
     run("ip", "-n", host_of(two[2]).namespace, "addr", "add", *address)
-    within(10, "the address that came late is listened on", lambda: responds(two[1], two[2].address))
+    within(10, "m2 listens on the newly added address", lambda: responds(two[1], two[2].address))
 
 
 def test_cluster_address_changes_live_through_another_member(two: Cluster) -> None:
@@ -120,7 +120,7 @@ def test_cluster_address_changes_live_through_another_member(two: Cluster) -> No
     two[1].kill()
     two[1].start().wait_ready(30)
     profile = {"name": "and-back"}
-    within(10, "they are linked again", lambda: two[2].request("POST", "/1.0/profiles", profile)[0] == 201)
+    within(10, "the members reconnect", lambda: two[2].request("POST", "/1.0/profiles", profile)[0] == 201)
     assert "/1.0/profiles/and-back" in two[1].get("/1.0/profiles")
 
 
@@ -140,7 +140,7 @@ def test_invalid_listen_address_changes_nothing(two: Cluster) -> None:
     member, enter = two[2], host_of(two[2]).enter
     before = member.get("/1.0")["config"]
     with subprocess.Popen([*enter, "python3", "-c", _OCCUPY, "10.101.1.2", "22"], stdin=subprocess.PIPE) as occupier:
-        within(5, "the port is taken", lambda: "10.101.1.2:22 " in run(*enter, "ss", "-tlnH"))
+        within(5, "the port is in use", lambda: "10.101.1.2:22 " in run(*enter, "ss", "-tlnH"))
         for config, words in REFUSED:
             with pytest.raises(ApiError, match=words):
                 member.patch("/1.0", {"config": config})

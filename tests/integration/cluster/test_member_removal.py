@@ -69,7 +69,9 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
             storage_pools=[{"name": "default", "driver": "dir"}],
             profiles=[{"name": "default", "devices": {"root": ROOT}}],
         )
-        within(15, "three vote", lambda: len(made[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        within(
+            15, "there are three voters", lambda: len(made[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
+        )
         yield made
     finally:
         made.stop()
@@ -93,7 +95,7 @@ def test_removal_is_rolled_back_when_remover_crashes(three: Cluster) -> None:
         phases = {member["phase"] for member in status["members"]}
         return phases == {"member"} and len(status["raft"]["voters"]) == 3
 
-    within(20, "all three are members and vote", is_as_before)
+    within(20, "all three members are voters", is_as_before)
 
 
 def test_removal_right_after_voter_failure_keeps_quorum(three: Cluster) -> None:
@@ -113,7 +115,7 @@ def test_forced_removal_frees_maas_addresses(three: Cluster) -> None:
         assert list(known.devices) == ["lost"]
         three[3].terminate()
         three[1].delete("/1.0/cluster/members/m3?force=1")
-        within(10, "MAAS has forgotten it", lambda: known.devices == {})
+        within(10, "the MAAS device is deleted", lambda: known.devices == {})
 
 
 def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
@@ -131,7 +133,7 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     told = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
     assert "Dropped from the database (the data stays on disk):\n  container precious of m3\n" in told
     three[3].start()
-    within(20, "it says what it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
+    within(20, "m3 logs the data it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
     words = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'
     with pytest.raises(ApiError, match=words):
         three[3].get("/internal/ready")
@@ -142,7 +144,7 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     disks.with_name("away").rename(disks)
     three[3].command("cluster", "leave")
     three[3].wait_ready()
-    within(5, "it has its data", lambda: _copy(three[3], "precious", "again"))
+    within(5, "m3 still has the container's data", lambda: _copy(three[3], "precious", "again"))
     three[3].terminate()
     three[3].start().wait_ready()
     assert three[3].get("/1.0/containers") == ["/1.0/containers/again", "/1.0/containers/precious"]
@@ -158,7 +160,7 @@ def test_leaving_member_keeps_orphaned_volumes(three: Cluster) -> None:
     lost = three[3].directory / "storage-pools/default/containers/lost/rootfs"
     lost.mkdir(parents=True)
     three[1].delete("/1.0/cluster/members/m3")
-    within(10, "it says so", lambda: f"kept=['{lost.parent}']" in three[3].output())
+    within(10, "m3 logs the kept volume", lambda: f"kept=['{lost.parent}']" in three[3].output())
     assert lost.is_dir()
 
 
@@ -173,12 +175,14 @@ def test_leaving_member_keeps_unfinished_move_from_lost_member(three: Cluster) -
     three[3].start().wait_ready()
     set_crash_point(three[3], f"{source}:{last}")
     three[2].request("POST", "/1.0/containers/precious?target=m3", {"name": "precious", "migration": True})
-    within(20, "it has all but the last word", lambda: is_dead(three[3]))
+    within(20, "m3 dies just before the move completes", lambda: is_dead(three[3]))
     three[2].kill()
-    within(10, "a majority is missing", lambda: three[1].get("/internal/cluster/status")["missing"])
+    within(10, "quorum is lost", lambda: three[1].get("/internal/cluster/status")["missing"])
     three[1].command("cluster", "recover", "--yes")
     three[3].start()
-    within(20, "it says what it keeps", lambda: "includes this" in three[3].output() or "kept=" in three[3].output())
+    within(
+        20, "m3 logs the data it keeps", lambda: "includes this" in three[3].output() or "kept=" in three[3].output()
+    )
     three[3].command("cluster", "leave")
     three[3].wait_ready().command("adopt", "--yes")
     assert three[3].get("/1.0/containers") == ["/1.0/containers/precious"]
@@ -246,7 +250,7 @@ def test_resync_does_not_trust_member_removed_meanwhile(three: Cluster, lie: str
         finally:
             liar.kill()
     if lie == "a removal":
-        within(10, "it believes neither", lambda: "contradict each other" in away.output())
+        within(10, "the member logs the contradiction", lambda: "contradict each other" in away.output())
         away.kill()
         away.start()
     away.wait_ready(20).post("/1.0/profiles", {"name": "after"})
@@ -258,12 +262,12 @@ def test_removed_member_cannot_forge_logins(three: Cluster) -> None:
     key = str(bakery.generate_key().public_key)
     three[1].patch("/1.0", {"config": {"candid.api.url": "https://192.0.2.1", "candid.api.key": key}})
     assert ask(three[1], "/1.0")[0] == 401
-    within(5, "the third member knows the secret", lambda: _secrets(three[3]))
+    within(5, "m3 has the secret", lambda: _secrets(three[3]))
     made = _login(_secrets(three[3])[-1].decode())
     assert ask(three[1], "/1.0/containers", made)[0] == 200
     three[1].delete("/1.0/cluster/members/m3")
     for member in (three[1], three[2]):
-        within(5, "the login has ended", lambda member=member: ask(member, "/1.0/containers", made)[0] == 401)
+        within(5, "the login is revoked", lambda member=member: ask(member, "/1.0/containers", made)[0] == 401)
 
 
 def _secrets(member: Daemon) -> list[bytes]:
@@ -332,19 +336,19 @@ def _crash_before_cleanup(remover: Daemon, removed: Daemon) -> None:
 def test_removed_member_records_are_deleted_without_remover(three: Cluster) -> None:
     """Regression: the cleanup must not depend on the remover's local intent record."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
-    within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
+    within(20, "there is one voter", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
     leader = three.leader()
     remover, removed = (member for member in three.members if member is not leader)
     url = create_with_many_snapshots(removed)
     _crash_before_cleanup(remover, removed)
     leader.delete(f"/1.0/cluster/members/{remover.name}?force=1")
-    within(25, "its container has gone", lambda: url not in leader.get("/1.0/containers"))
+    within(25, "the removed member's container is deleted", lambda: url not in leader.get("/1.0/containers"))
 
 
 def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Cluster) -> None:
     """Regression: the cleanup may run while the daemon is still mounting its pools."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
-    within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
+    within(20, "there is one voter", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
     remover = three.leader()
     removed = next(member for member in three.members if member is not remover)
     with maas.serve(host_of(remover), [member.name for member in three.members]) as known:
@@ -356,7 +360,7 @@ def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Clust
         _crash_before_cleanup(remover, removed)
         remover.program = [sys.executable, "-c", SLOW_POOLS]
         assert restart_if_crashed(remover)
-        within(10, "MAAS has forgotten it", lambda: known.devices == {})
+        within(10, "the MAAS device is deleted", lambda: known.devices == {})
 
 
 def test_removal_during_daemon_startup_frees_maas_addresses(three: Cluster) -> None:
@@ -371,9 +375,9 @@ def test_removal_during_daemon_startup_frees_maas_addresses(three: Cluster) -> N
         remover.terminate()
         remover.program = [sys.executable, "-c", SLOW_POOLS.replace("sleep(3)", "sleep(8)")]
         remover.start().wait_ready_without_quorum()
-        within(5, "it can write", lambda: remover.request("PATCH", "/1.0/profiles/default", {})[0] == 200)
+        within(5, "the remover accepts writes", lambda: remover.request("PATCH", "/1.0/profiles/default", {})[0] == 200)
         remover.delete("/1.0/cluster/members/m3?force=1")
-        within(15, "MAAS has forgotten it", lambda: known.devices == {})
+        within(15, "the MAAS device is deleted", lambda: known.devices == {})
 
 
 _GREET_LATE = """

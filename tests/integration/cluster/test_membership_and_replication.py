@@ -32,7 +32,7 @@ def test_every_member_lists_the_same_members(cluster: Cluster) -> None:
         assert [one["url"] for one in shown] == [f"https://{other.address}" for other in cluster.members]
         environment = member.get("/1.0")["environment"]
         assert (environment["server_clustered"], environment["server_name"]) == (True, member.name)
-    within(10, "all three vote", lambda: all(roles(cluster[1]).values()))
+    within(10, "all three members are voters", lambda: all(roles(cluster[1]).values()))
 
 
 @pytest.mark.extension("clustering_join")
@@ -129,7 +129,7 @@ def test_join_with_wrong_password_changes_nothing_and_can_be_retried(cluster: Cl
         assert "/1.0/storage-pools/default" in joiner.get("/1.0/storage-pools")
         cluster[2].delete("/1.0/cluster/members/m4")
         assert set(roles(cluster[1])) == {"m1", "m2", "m3"}
-        within(10, "the removed member is a server of its own", lambda: not joiner.get("/1.0/cluster")["enabled"])
+        within(10, "the removed member is standalone", lambda: not joiner.get("/1.0/cluster")["enabled"])
         assert joiner.get("/1.0/storage-pools") == []
     finally:
         joiner.stop()
@@ -191,7 +191,7 @@ class Writer:
 
 
 def test_leader_crash_under_load_loses_no_acknowledged_write(cluster: Cluster) -> None:
-    within(10, "all three vote", lambda: all(roles(cluster[1]).values()))
+    within(10, "all three members are voters", lambda: all(roles(cluster[1]).values()))
     leader = cluster.leader()
     other = next(member for member in cluster.members if member is not leader)
     with Writer(other, "load") as writer:
@@ -200,7 +200,7 @@ def test_leader_crash_under_load_loses_no_acknowledged_write(cluster: Cluster) -
         killed, before = time.monotonic(), len(writer.acknowledged)
         within(2, "a write through another member succeeds", lambda: len(writer.acknowledged) > before + 1)
         assert time.monotonic() - killed < 2
-        within(10, "writes go on", lambda: len(writer.acknowledged) > before + 20)
+        within(10, "writes continue", lambda: len(writer.acknowledged) > before + 20)
     leader.start().wait_ready()
     within(10, "the killed member has caught up", lambda: set(writer.acknowledged) <= profiles(leader))
     for member in cluster.members:
@@ -215,7 +215,7 @@ def test_offline_member_catches_up_after_restart(cluster: Cluster) -> None:
     others[1].delete("/1.0/profiles/meanwhile")
     others[0].post("/1.0/profiles", {"name": "stays"})
     absent.start().wait_ready()
-    within(10, "the absent member has the change", lambda: "stays" in profiles(absent))
+    within(10, "the restarted member has the change", lambda: "stays" in profiles(absent))
     assert "meanwhile" not in profiles(absent)
 
 
@@ -227,7 +227,7 @@ def test_offline_member_is_detected_within_threshold(cluster: Cluster) -> None:
     try:
         shown = within(
             8,
-            "it is offline",
+            "the member is offline",
             lambda: [
                 one
                 for one in watcher.get("/1.0/cluster/members?recursion=1")
@@ -238,7 +238,7 @@ def test_offline_member_is_detected_within_threshold(cluster: Cluster) -> None:
     finally:
         gone.start().wait_ready()
         watcher.patch("/1.0", {"config": {"cluster.offline_threshold": ""}})
-    within(5, "it is online again", lambda: watcher.get(f"/1.0/cluster/members/{gone.name}")["status"] == "Online")
+    within(5, "the member is online", lambda: watcher.get(f"/1.0/cluster/members/{gone.name}")["status"] == "Online")
 
 
 def test_without_quorum_reads_are_stale_and_writes_fail_fast(cluster: Cluster) -> None:
@@ -286,6 +286,6 @@ def test_peer_disconnect_during_hello_is_harmless(cluster: Cluster) -> None:
     enter, (address, port) = host_of(second).enter, first.address.split(":")
     script = [*enter, sys.executable, "-c", HALF_A_HELLO, str(second.directory), address, port]
     subprocess.run(script, check=True, timeout=20)
-    within(5, "it is noticed", lambda: "incoming Raft connection closed" in first.output())
+    within(5, "the disconnect is logged", lambda: "incoming Raft connection closed" in first.output())
     assert first.process is not None and first.process.poll() is None
     assert second.get("/1.0/cluster/members")

@@ -38,16 +38,18 @@ def profiles(member: Daemon) -> set[str]:
 
 def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluster) -> None:
     within(
-        15, "three vote", lambda: sum(one["database"] for one in five[1].get("/1.0/cluster/members?recursion=1")) == 3
+        15,
+        "there are three voters",
+        lambda: sum(one["database"] for one in five[1].get("/1.0/cluster/members?recursion=1")) == 3,
     )
     shown = five[1].get("/1.0/cluster/members?recursion=1")
     voters = [member for member, one in zip(five.members, shown, strict=True) if one["database"]]
     stale, best = [member for member in five.members if member not in voters]
     five[1].post("/1.0/profiles", {"name": "early"})
-    within(5, "the spare has it", lambda: "early" in profiles(stale))
+    within(5, "the learner has the profile", lambda: "early" in profiles(stale))
     stale.kill()
     five[1].post("/1.0/profiles", {"name": "late"})
-    within(5, "the other spare has it", lambda: "late" in profiles(best))
+    within(5, "the other learner has the profile", lambda: "late" in profiles(best))
     for member in voters:
         member.kill()
     stale.start().wait_ready_without_quorum()
@@ -87,16 +89,16 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
             member.post(f"/1.0/containers?target={member.name}", {"name": name, "source": {"type": "none"}})
             member.post(f"/1.0/storage-pools/default/volumes/custom?target={member.name}", {"name": name})
         old.post("/1.0/profiles", {"name": "early"})
-        within(5, "the other one has it", lambda: "early" in profiles(survivor))
+        within(5, "the survivor has the profile", lambda: "early" in profiles(survivor))
         old.kill()
-        within(10, "a majority is missing", lambda: survivor.get("/internal/cluster/status")["missing"])
+        within(10, "quorum is lost", lambda: survivor.get("/internal/cluster/status")["missing"])
         said = survivor.command("cluster", "recover", stdin=b"n\n", check=False).stdout.decode()
         assert "  container on-m1 of m1\n  volume default/on-m1 of m1\n" in said and "on-m2" not in said
         assert "/1.0/containers/on-m1" in survivor.get("/1.0/containers")
         survivor.command("cluster", "recover", "--yes")
         assert survivor.get("/1.0/containers") == ["/1.0/containers/on-m2"]
         old.start()
-        within(10, "it has heard", lambda: old.get("/internal/cluster/status")["excluded"])
+        within(10, "the old voter reports its exclusion", lambda: old.get("/internal/cluster/status")["excluded"])
         with pytest.raises(ApiError, match="the cluster was recovered on another member") as refused:
             old.post("/1.0/profiles", {"name": "ghost"})
         assert refused.value.code == 503 and "early" in profiles(old)
@@ -119,10 +121,10 @@ def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_p
         survivor.start().wait_ready()
         set_crash_point(survivor, f"{source}:{last}")
         old.request("POST", "/1.0/containers/precious?target=m2", {"name": "precious", "migration": True})
-        within(20, "it has all but the last word", lambda: is_dead(survivor))
+        within(20, "the survivor dies just before the move completes", lambda: is_dead(survivor))
         old.kill()
         survivor.start().wait_ready_without_quorum()
-        within(10, "a majority is missing", lambda: survivor.get("/internal/cluster/status")["missing"])
+        within(10, "quorum is lost", lambda: survivor.get("/internal/cluster/status")["missing"])
         survivor.command("cluster", "recover", "--yes")
         time.sleep(5)  # Long enough for two checks of the move's outcome.
         assert b"precious" in survivor.command("adopt", "--yes").stdout
@@ -139,11 +141,11 @@ def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
 
 def _halted(five: Cluster) -> tuple[Daemon, Daemon]:
     """Kill the leader and suspend another voter. Returns the suspended and the remaining voter."""
-    shown = within(15, "three vote", lambda: _with_three_voters(five))
+    shown = within(15, "there are three voters", lambda: _with_three_voters(five))
     leader, stopped, asked = [member for member, one in zip(five.members, shown, strict=True) if one["database"]]
     leader.kill()
     stopped.signal(signal.SIGSTOP)
-    within(10, "a majority is missing", lambda: asked.get("/internal/cluster/status")["missing"])
+    within(10, "quorum is lost", lambda: asked.get("/internal/cluster/status")["missing"])
     return stopped, asked
 
 
@@ -157,13 +159,13 @@ def test_recovery_aborts_when_quorum_returns(five: Cluster) -> None:
         refused = recovery.result()
     assert "nothing to recover" in refused.stderr.decode(), refused.stdout
     assert refused.returncode == 1
-    within(10, "they go on", lambda: asked.post("/1.0/profiles", {"name": "together"}) or True)
+    within(10, "writes succeed again", lambda: asked.post("/1.0/profiles", {"name": "together"}) or True)
     assert "together" in profiles(stopped)
 
 
 def test_at_most_one_concurrent_recovery_succeeds(five: Cluster) -> None:
     """Both survivors have the same log."""
-    shown = within(15, "three vote", lambda: _with_three_voters(five))
+    shown = within(15, "there are three voters", lambda: _with_three_voters(five))
     survivors = []
     for member, one in zip(five.members, shown, strict=True):
         if one["database"]:
@@ -171,7 +173,7 @@ def test_at_most_one_concurrent_recovery_succeeds(five: Cluster) -> None:
         else:
             survivors.append(member)
     for member in survivors:
-        within(10, "a majority is missing", lambda member=member: member.get("/internal/cluster/status")["missing"])
+        within(10, "quorum is lost", lambda member=member: member.get("/internal/cluster/status")["missing"])
     with ThreadPoolExecutor() as pool:
         both = list(pool.map(lambda member: member.command("cluster", "recover", "--yes", check=False), survivors))
     assert [done.returncode for done in both].count(0) <= 1, [done.stdout for done in both]
@@ -206,9 +208,9 @@ def test_commit_during_recovery_rewrite_is_not_lost(
     with ThreadPoolExecutor() as pool:
         with readers(asked) as somebody_waits:
             recovery = pool.submit(asked.command, "cluster", "recover", "--yes", check=False)
-            within(15, "the store is read", somebody_waits)
+            within(15, "the recovery is reading the database", somebody_waits)
             stopped.signal(signal.SIGCONT)
-            within(15, "they go on", lambda: stopped.post("/1.0/profiles", {"name": "together"}) or True)
+            within(15, "writes succeed again", lambda: stopped.post("/1.0/profiles", {"name": "together"}) or True)
         refused = recovery.result()
     assert "together" in profiles(asked), refused.stdout
     assert refused.returncode == 1, refused.stdout
@@ -222,11 +224,11 @@ def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Pat
     try:
         made.start().members = members[:3]
         made.form()
-        within(15, "three vote", lambda: _with_three_voters(made))
+        within(15, "there are three voters", lambda: _with_three_voters(made))
         members[2].kill()
         made.join(newer)
         made[1].post("/1.0/profiles", {"name": "late"})
-        within(5, "the newer one has it", lambda: "late" in profiles(newer))
+        within(5, "the newer member has the profile", lambda: "late" in profiles(newer))
         for member in members[:2]:
             member.kill()
         members[2].start().wait_ready_without_quorum()

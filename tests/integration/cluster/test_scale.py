@@ -33,7 +33,7 @@ def founded(directory: Path, count: int) -> Iterator[Cluster]:
         first.bootstrap(storage_pools=[POOL])
         for start in range(1, count, 10):
             join_at_once(made, made.members[start : start + 10])
-        within(60, "three vote", lambda: sum(votes(first)) == 3)
+        within(60, "there are three voters", lambda: sum(votes(first)) == 3)
         yield made
     finally:
         made.stop()
@@ -65,20 +65,24 @@ def idle_rate(member: Daemon) -> float:
 
 def test_idle_leader_receives_few_packets(four: Cluster) -> None:
     leader = four.leader()
-    within(30, "it is quiet", lambda: idle_rate(leader) <= 40)
+    within(30, "the leader is idle", lambda: idle_rate(leader) <= 40)
 
 
 def test_twenty_members_survive_leader_crash(twenty: Cluster) -> None:
     everybody = {member.name for member in twenty.members}
     for member in twenty.members:
-        within(30, "everybody is seen", lambda member=member: names(member) == everybody)
+        within(30, "all members are listed", lambda member=member: names(member) == everybody)
     leader = twenty.leader()
-    within(60, "it is quiet", lambda: idle_rate(leader) <= 11 * 19)
+    within(60, "the leader is idle", lambda: idle_rate(leader) <= 11 * 19)
     leader.kill()
     last = next(member for member in reversed(twenty.members) if member is not leader)
-    within(15, "writes go on", lambda: last.post("/1.0/profiles", {"name": "after"}) is None)
+    within(15, "writes succeed again", lambda: last.post("/1.0/profiles", {"name": "after"}) is None)
     for member in twenty.members:
         if member is not leader:
-            within(10, "everybody has it", lambda member=member: "/1.0/profiles/after" in member.get("/1.0/profiles"))
+            within(
+                10,
+                "the profile is replicated",
+                lambda member=member: "/1.0/profiles/after" in member.get("/1.0/profiles"),
+            )
     leader.start().wait_ready(60)
     assert "/1.0/profiles/after" in leader.get("/1.0/profiles")

@@ -48,14 +48,24 @@ def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory:
     _fail_late(directory, *cluster.members)
     try:
         cluster.start().form(storage_pools=[POOL])
-        within(15, "all vote", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        within(
+            15, "there are three voters", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
+        )
         leader = cluster.leader()
         number = 2 if leader is cluster[3] else 3
         with ThreadPoolExecutor() as threads:
             answer = threads.submit(cluster[number].post, "/1.0/storage-pools", {"name": "p", "driver": "btrfs"})
-            within(10, "it is begun", lambda: "/1.0/storage-pools/p" in cluster[number].get("/1.0/storage-pools"))
+            within(
+                10,
+                "pool creation has begun",
+                lambda: "/1.0/storage-pools/p" in cluster[number].get("/1.0/storage-pools"),
+            )
             cluster.switch.cut(number)
-            within(20, "it is taken back", lambda: "/1.0/storage-pools/p" not in leader.get("/1.0/storage-pools"))
+            within(
+                20,
+                "pool creation is rolled back",
+                lambda: "/1.0/storage-pools/p" not in leader.get("/1.0/storage-pools"),
+            )
             cluster.switch.heal(number)
             with pytest.raises(ApiError, match="was rolled back"):
                 answer.result()
@@ -78,7 +88,7 @@ def test_retry_of_rolled_back_request_fails(server: Daemon) -> None:
     network = {"name": "again0", "config": config}
     id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
     for words in ("bad option", "was rolled back"):
-        within(10, "no such bridge is there", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
+        within(10, "the network is absent", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
         with pytest.raises(ApiError, match=words):
             server.call("POST", "/1.0/networks", network, id)
 
@@ -115,7 +125,9 @@ def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
     cluster[1].program = [sys.executable, "-c", _BUSY]
     try:
         cluster.start().form(networks=[BRIDGE])
-        within(15, "all vote", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        within(
+            15, "there are three voters", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
+        )
         with ThreadPoolExecutor() as threads:
             answer = threads.submit(cluster[3].patch, path, {"config": {"dns.domain": "slow"}})
             time.sleep(4.7)  # The request waits five seconds for the first member.

@@ -48,7 +48,7 @@ def old_cluster(directory: Path) -> Iterator[Cluster]:
         for member in others:
             cluster.join(member)
         members = "/1.0/cluster/members?recursion=1"
-        within(15, "all members vote", lambda: all(one["database"] for one in first.get(members)))
+        within(15, "all members are voters", lambda: all(one["database"] for one in first.get(members)))
         for member in cluster.members:
             run(*host_of(member).enter, "ip", "link", "add", "spare", "mtu", "1450", "type", "veth")
         yield cluster
@@ -83,7 +83,7 @@ def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster,
         member.extra["PYTHONPATH"] = str(versions.ROOT / "src")
         member.start().wait_ready(30)
         for through in old_cluster.members:
-            within(20, "all containers answer", lambda through=through: running_pids(through) == pids)
+            within(20, "all containers keep their PIDs", lambda through=through: running_pids(through) == pids)
             assert through.lxc("exec", names[member], "--", "hostname").stdout.decode().strip() == names[member]
         assert page(member) == names[member]
 
@@ -93,7 +93,7 @@ def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster,
     stop_daemon(first)
     os.kill(pids[names[first]], signal.SIGKILL)
     link = [*host_of(first).enter, "ip", "link", "show", "spare"]
-    within(10, "the hook has returned the interface", lambda: "mtu 1450" in run(*link, check=False))
+    within(10, "the stop hook has restored the interface", lambda: "mtu 1450" in run(*link, check=False))
 
     second = old_cluster[2]
     second.lxc("restart", "--force", names[second])

@@ -55,7 +55,7 @@ def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
         first.command("init", "--preseed", stdin=json.dumps(wanted).encode())
         for member in others:
             made.join(member)
-        within(15, "all vote", lambda: all(one["database"] for one in shown(first).values()))
+        within(15, "all members are voters", lambda: all(one["database"] for one in shown(first).values()))
         yield made
     finally:
         made.stop()
@@ -184,7 +184,7 @@ def test_rolling_upgrade_and_downgrade_under_load(
             change_to(source, member)
             writer.restarting = False
             before = len(writer.made)
-            within(10, f"{member.name} takes writes again", lambda w=writer, n=before: len(w.made) > n + 5)
+            within(10, f"{member.name} accepts writes again", lambda w=writer, n=before: len(w.made) > n + 5)
             if source is released:  # Two members of that release take up to 2 s to reconnect, with no observable sign.
                 time.sleep(2)
         if source is ROOT:
@@ -193,7 +193,7 @@ def test_rolling_upgrade_and_downgrade_under_load(
     assert [wrong for writer in writers.values() for wrong in writer.wrong] == []
     made = {name for writer in writers.values() for name in writer.made}
     for member in old_three.members:
-        assert made - profiles(member) == set(), "acknowledged, and lost"
+        assert made - profiles(member) == set(), "acknowledged writes were lost"
 
 
 def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
@@ -207,7 +207,7 @@ def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
     follower.start().wait_ready(30)
     assert {"before", "meanwhile"} <= profiles(follower)
     follower.post("/1.0/profiles", {"name": "later"})
-    within(10, "it votes again", lambda: shown(old_three[1])[follower.name]["database"])
+    within(10, "the follower is a voter again", lambda: shown(old_three[1])[follower.name]["database"])
 
 
 def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
@@ -234,12 +234,20 @@ def test_forced_removal_requires_upgraded_members(mixed: Cluster) -> None:
     """A forced removal replaces the cluster certificate, which would cut off an older member."""
     first, older, dead = mixed.members
     dead.kill()
-    within(10, "the two go on", lambda: first.request("POST", "/1.0/profiles", {"name": "before"})[0] < 400)
+    within(
+        10,
+        "the remaining members accept writes",
+        lambda: first.request("POST", "/1.0/profiles", {"name": "before"})[0] < 400,
+    )
     with pytest.raises(ApiError, match=": m2 must be upgraded first"):
         first.delete("/1.0/cluster/members/m3?force=1")
     change_to(ROOT, older)
     first.delete("/1.0/cluster/members/m3?force=1")
-    within(10, "both write", lambda: older.request("POST", "/1.0/profiles", {"name": "later"})[0] < 400)
+    within(
+        10,
+        "the older member accepts writes",
+        lambda: older.request("POST", "/1.0/profiles", {"name": "later"})[0] < 400,
+    )
 
 
 def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming: Path) -> None:
@@ -257,12 +265,12 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
     assert {name: one["version"] for name, one in shown(four[1]).items()}["m2"] == NEXT_VERSION
     end(four[3])
     keep_writing(four[2], seconds=2)
-    assert level(four[1]) == SCHEMA_VERSION, "an absent member counts"
+    assert level(four[1]) == SCHEMA_VERSION, "an offline member must block the schema upgrade"
     assert (shown(four[1])["m1"]["status"], shown(four[1])["m2"]["status"]) == ("Online", "Online")
     use(four[3], coming)
     four[3].start().wait_ready(30)
     for member in four.members[:3]:
-        within(5, "the level is raised", lambda member=member: level(member) == NEXT_LEVEL)
+        within(5, "the schema version is raised", lambda member=member: level(member) == NEXT_LEVEL)
 
     words = (
         f"cluster has {NEXT_LEVEL}, the joining server {SCHEMA_VERSION}: install lxd-node {NEXT_VERSION} there first"
@@ -285,7 +293,7 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
         four[3].post("/1.0/profiles", {"name": "never"})
     assert refused.value.code == 503
     assert NEXT_VERSION in four[3].command("cluster", "status").stdout.decode()
-    seen = within(5, "the others say so", lambda: one if (one := shown(four[1])["m3"])["status"] == "Blocked" else None)
+    seen = within(5, "m3 is Blocked", lambda: one if (one := shown(four[1])["m3"])["status"] == "Blocked" else None)
     assert seen["message"] == f"too old for this cluster: install lxd-node {NEXT_VERSION}"
     assert seen["version"] == VERSION
 
@@ -316,6 +324,10 @@ def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
     wrong.extra["PYTHONPATH"] += f":{directory / 'clock'}"
     wrong.start().wait_ready(30)
     for member in four.members[:3]:
-        within(10, "it is seen", lambda member=member: abs((shown(member)[wrong.name]["clock_skew"] or 0) - 60) < 1)
-    within(5, "the leader warns", lambda: "60.0 s ahead of the leader's" in leader.output())
+        within(
+            10,
+            "the skew is reported",
+            lambda member=member: abs((shown(member)[wrong.name]["clock_skew"] or 0) - 60) < 1,
+        )
+    within(5, "the leader logs a warning", lambda: "60.0 s ahead of the leader's" in leader.output())
     assert f"the clock of {wrong.name} is 60" in four[1].command("cluster", "status").stdout.decode()

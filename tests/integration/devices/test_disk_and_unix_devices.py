@@ -80,7 +80,7 @@ def test_invalid_device_value_fails_without_side_effects(make: ContainerFactory)
         shown = box.api.get(box.url)
         assert (shown["devices"], shown["config"]) == (before["devices"], before["config"]), words
     kept = box.holder.directory / "devices" / box.name
-    within(5, "nothing is kept, and no note is being written", lambda: not list(kept.glob("*.*")))
+    within(5, "no device or temporary state files remain", lambda: not list(kept.glob("*.*")))
 
 
 def test_detach_spares_device_with_same_name_prefix(make: ContainerFactory) -> None:
@@ -259,13 +259,13 @@ def test_optional_unix_device_follows_host_node(make: ContainerFactory, shared: 
     assert not box.has_path("/dev/late")
     node.parent.mkdir()
     os.mknod(node, stat.S_IFCHR | 0o666, os.makedev(1, 3))
-    within(5, "the device", lambda: box.has_path("/dev/late"))
+    within(5, "the device appears", lambda: box.has_path("/dev/late"))
     node.unlink()
-    within(5, "no device", lambda: not box.has_path("/dev/late"))
+    within(5, "the device disappears", lambda: not box.has_path("/dev/late"))
     box.restart()
     assert not box.has_path("/dev/late")
     os.mknod(node, stat.S_IFCHR | 0o666, os.makedev(1, 3))
-    within(5, "the device", lambda: box.has_path("/dev/late"))
+    within(5, "the device reappears", lambda: box.has_path("/dev/late"))
     box.remove_devices("late")
     assert not box.has_path("/dev/late")
 
@@ -276,10 +276,10 @@ def test_failed_hotplug_does_not_block_other_devices(make: ContainerFactory, sha
     box.add_devices(bad=optional | {"path": "/dev/a", "mode": "9"})
     other = make(devices={"good": optional | {"path": "/dev/b"}})
     os.mknod(node, stat.S_IFCHR | 0o666, os.makedev(1, 5))
-    within(10, "the good one", lambda: other.has_path("/dev/b"))
+    within(10, "the valid device appears", lambda: other.has_path("/dev/b"))
     assert not box.has_path("/dev/a")
     node.unlink()
-    within(10, "it goes", lambda: not other.has_path("/dev/b"))
+    within(10, "the device disappears", lambda: not other.has_path("/dev/b"))
 
 
 def test_missing_usb_device_is_tolerated_but_missing_gpu_fails(make: ContainerFactory) -> None:
@@ -342,9 +342,9 @@ def test_profile_change_during_downtime_applies_at_restart(make: ContainerFactor
     zero = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/zz"}
     cluster[2].put("/1.0/profiles/away", {"config": {"limits.processes": "90"}, "devices": {"zz": zero}})
     cluster[1].start().wait_ready()
-    within(20, "the new limit", lambda: limits_of(box.api, box.name)["pids.max"] == "90")
+    within(20, "the new limit is applied", lambda: limits_of(box.api, box.name)["pids.max"] == "90")
     assert str(128 << 20) not in limits_of(box.api, box.name).values()
-    within(10, "the device", lambda: box.has_path("/dev/zz"))
+    within(10, "the device appears", lambda: box.has_path("/dev/zz"))
     box.api.lxc("delete", "--force", box.name)
     cluster[2].delete("/1.0/profiles/away")
 
@@ -360,6 +360,6 @@ def test_hotplugged_devices_can_be_detached_after_restart(
     )
     cluster[1].kill()
     cluster[1].start().wait_ready()
-    within(10, "an answer", lambda: box.has_path("/mnt/d/word"))
+    within(10, "the disk device is accessible", lambda: box.has_path("/mnt/d/word"))
     box.remove_devices("data", "p2p", "zz")
     assert not box.has_path("/mnt/d/word") and not box.has_path("/dev/zz") and "pp0" not in box.network()

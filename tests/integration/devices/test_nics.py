@@ -65,7 +65,7 @@ def test_physical_nic_is_restored_to_host(make: ContainerFactory, cluster: Clust
 
     def die() -> None:
         os.kill(box.api.get(f"{box.url}/state")["pid"], signal.SIGKILL)
-        within(5, "it has ended", lambda: box.api.get(box.url)["status"] == "Stopped")
+        within(5, "the container has stopped", lambda: box.api.get(box.url)["status"] == "Stopped")
 
     box, host = make(), host_of(cluster[1])
     nic = {"type": "nic", "nictype": "physical", "parent": "lent", "name": "eth1", "hwaddr": "00:16:3e:00:00:99"}
@@ -78,19 +78,19 @@ def test_physical_nic_is_restored_to_host(make: ContainerFactory, cluster: Clust
         assert is_back()
         box.add_devices(more=nic | {"mtu": "1300"})
         die()  # First with a hotplugged NIC, then with one attached at start.
-        within(5, "it is as it was", is_back)
+        within(5, "the host NIC is restored", is_back)
         for end in (die, lambda: box.api.lxc("stop", "--force", box.name)):
             box.api.put(f"{box.url}/state", {"action": "start"})
             end()
-            within(5, "it is as it was", is_back)
+            within(5, "the host NIC is restored", is_back)
         box.api.put(f"{box.url}/state", {"action": "start"})
         pid = box.api.get(f"{box.url}/state")["pid"]
         box.holder.kill()
         os.kill(pid, signal.SIGKILL)
-        within(5, "it is back without a daemon", is_back)
+        within(5, "the host NIC is restored without a daemon", is_back)
         box.holder.start().wait_ready()  # The container autostarts and takes the interface again.
         box.api.lxc("stop", "--force", box.name)
-        within(5, "it is as it was", is_back)
+        within(5, "the host NIC is restored", is_back)
     finally:
         run(*host.enter, "ip", "link", "del", "lent1", check=False)
 
@@ -104,12 +104,12 @@ def test_vlan_link_of_exited_container_is_deleted_at_restart(make: ContainerFact
         note = cluster[1].directory / f"devices/{box.name}/vlan.eth1.lxdbr0%2E5"
         note.write_text(Path("/proc/sys/kernel/random/boot_id").read_text())
     other.api.put(f"{other.url}/state", {"action": "stop", "force": True})
-    assert "lxdbr0.5" in run(*host.enter, "ip", "link"), "the first one needs it"
+    assert "lxdbr0.5" in run(*host.enter, "ip", "link"), "the first container still needs the VLAN link"
     pid = one.api.get(f"{one.url}/state")["pid"]
     cluster[1].kill()
     os.kill(pid, signal.SIGKILL)
     cluster[1].start().wait_ready()
-    within(5, "it has gone", lambda: "lxdbr0.5" not in run(*host.enter, "ip", "link"))
+    within(5, "the VLAN link is deleted", lambda: "lxdbr0.5" not in run(*host.enter, "ip", "link"))
 
 
 def test_host_name_is_reusable_while_old_namespace_lingers(make: ContainerFactory) -> None:
@@ -161,9 +161,9 @@ def test_profile_nic_is_hotplugged_on_hosting_member(make: ContainerFactory, clu
         box = make(profiles=["default", "wired"])
         device = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
         cluster[3].put("/1.0/profiles/wired", {"devices": {"more": device}})
-        within(5, "the nic", lambda: "eth1" in box.network())
+        within(5, "the NIC appears", lambda: "eth1" in box.network())
         cluster[3].put("/1.0/profiles/wired", {"devices": {}})
-        within(5, "no nic", lambda: "eth1" not in box.network())
+        within(5, "the NIC disappears", lambda: "eth1" not in box.network())
         box.api.lxc("delete", "--force", box.name)
     finally:
         cluster[1].delete("/1.0/profiles/wired")
@@ -223,7 +223,7 @@ def test_nic_rate_limit_changes_live(make: ContainerFactory, cluster: Cluster) -
     assert "rate 2Mbit" in classes()
     with pytest.raises(ApiError, match=r"^Failed to set bandwidth limits on veth\w+: "):
         box.add_devices(eth0=nic | {"limits.ingress": "4Mbit", "limits.egress": f"{2**62}bit"})
-    within(10, "the old one again", lambda: "rate 2Mbit" in classes())
+    within(10, "the previous limit is restored", lambda: "rate 2Mbit" in classes())
     box.add_devices(eth0=nic)
     assert "rate" not in classes()
     macvlan = {"type": "nic", "nictype": "macvlan", "parent": "lxdbr0", "limits.max": "2Mbit"}

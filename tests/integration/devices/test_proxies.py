@@ -189,7 +189,9 @@ def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
         with subprocess.Popen(crowd, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as clients:
             assert clients.stdout is not None
             assert clients.stdout.readline() == b"all\n"
-            within(10, "it is full", lambda: len(list(Path("/proc", limit[-1], "fd").iterdir())) > 900)
+            within(
+                10, "the proxy is out of descriptors", lambda: len(list(Path("/proc", limit[-1], "fd").iterdir())) > 900
+            )
             clients.communicate(b"")
         assert talk(box.outside, "tcp:127.0.0.1:8080", "after") == "tcp:127.0.0.1:80 after"
 
@@ -205,11 +207,11 @@ def test_dead_proxy_is_restarted_and_logged(box: Box, cluster: Cluster, tmp_path
         assert reached()
         for _ in range(2):
             os.kill(int(note.read_text().split()[0]), signal.SIGKILL)
-            within(10, "another one", reached)
+            within(10, "the proxy is restarted", reached)
         cluster[1].kill()
         os.kill(int(note.read_text().split()[0]), signal.SIGKILL)
         cluster[1].start().wait_ready()
-        within(10, "another one of the next daemon", reached)
+        within(10, "the new daemon restarts the proxy", reached)
     assert cluster[1].output().count("proxy process died, restarting it") == 3
 
 
@@ -270,7 +272,7 @@ def test_proxy_survives_daemon_restart_and_can_be_removed(box: Box, cluster: Clu
     with serve(inside, "tcp:127.0.0.1:80"):
         assert talk(box.outside, "tcp:127.0.0.1:8080", "alone") == "tcp:127.0.0.1:80 alone"
     cluster[1].start().wait_ready()
-    within(10, "an answer", lambda: box.api.get(f"{box.url}/state")["pid"] == pid)
+    within(10, "the daemon reports the same PID", lambda: box.api.get(f"{box.url}/state")["pid"] == pid)
     box.unplug()
     with pytest.raises(AssertionError, match="refused"):
         talk(box.outside, "tcp:127.0.0.1:8080", "hello")
@@ -285,13 +287,13 @@ def test_nat_proxy_forwards_to_static_address(box: Box, cluster: Cluster) -> Non
     box.api.patch(box.url, {"devices": {"eth0": nic}})
     box.api.put(f"{box.url}/state", {"action": "restart", "force": True})
     routes = [*box.inside, "ip", "route"]
-    within(20, "it has its lease", lambda: "src 10.95.0.50" in subprocess.check_output(routes, text=True))
+    within(20, "the container has a DHCP lease", lambda: "src 10.95.0.50" in subprocess.check_output(routes, text=True))
     box.plug(f"tcp:{host}:8100-8101", "tcp:10.95.0.50:80", **more)
     with serve(box.inside, "tcp:10.95.0.50:80"):
         for enter in (host_of(cluster[2]).enter, box.outside):
             assert talk(enter, f"tcp:{host}:8101", "hello") == "tcp:10.95.0.50:80 hello"
         subprocess.run([*box.outside, "nft", "flush", "ruleset"], check=True)
-        within(20, "the rules are back", lambda: "lxd-node-proxy-" in tables(box))
+        within(20, "the NAT rules are restored", lambda: "lxd-node-proxy-" in tables(box))
         assert talk(host_of(cluster[2]).enter, f"tcp:{host}:8100", "again") == "tcp:10.95.0.50:80 again"
     box.plug("tcp:0.0.0.0:8100", "tcp:10.95.0.50:80", **more)
     with serve(box.inside, "tcp:10.95.0.50:80"), serve(box.outside, "tcp:127.0.0.1:8100"):

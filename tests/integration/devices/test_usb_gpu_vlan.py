@@ -88,7 +88,7 @@ def test_usb_device_follows_host_hotplug(box: Box, plug: UsbGadget) -> None:
     )
     assert box.output("find /dev/bus -type c") == ""
     plug.push_in()
-    within(30, "its node", lambda: box.output("find /dev/bus -type c") != "")
+    within(30, "the device node appears", lambda: box.output("find /dev/bus -type c") != "")
     node = box.output("find /dev/bus -type c")
     assert box.output(f"stat -c '%u %g %a %t' {node}") == "5 0 640 bd"
     assert VENDOR[2:] + " " + VENDOR[:2] in box.output(
@@ -97,9 +97,9 @@ def test_usb_device_follows_host_hotplug(box: Box, plug: UsbGadget) -> None:
     box.change("restart")
     assert box.output("find /dev/bus -type c") == node
     plug.pull_out()
-    within(30, "no node", lambda: box.output("find /dev/bus -type c") == "")
+    within(30, "the device node disappears", lambda: box.output("find /dev/bus -type c") == "")
     plug.push_in()
-    within(30, "its node again", lambda: box.output("find /dev/bus -type c") != "")
+    within(30, "the device node reappears", lambda: box.output("find /dev/bus -type c") != "")
     box.plug(one={"type": "usb", "vendorid": VENDOR, "productid": "0000"})
     assert box.output("find /dev/bus -type c") == ""
     box.plug(one={"type": "usb", "vendorid": VENDOR, "productid": PRODUCT})
@@ -160,7 +160,7 @@ def test_vlan_of_exited_container_is_deleted_at_restart(box: Box, dummy: Callabl
     box.api.kill()
     os.kill(pid, signal.SIGKILL)
     box.api.start().wait_ready()
-    within(5, "it has gone", lambda: "dummy0.5" not in dummy("link", "show"))
+    within(5, "the VLAN link is deleted", lambda: "dummy0.5" not in dummy("link", "show"))
 
 
 @gpu

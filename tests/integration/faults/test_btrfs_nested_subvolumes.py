@@ -35,7 +35,7 @@ def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str,
     server.lxc("snapshot", "c1", "old")
     before = count()
     assert server.request(*REQUESTS[work])[0] == 202
-    within(20, "some are copied", lambda: count() > before + 5)
+    within(20, "some subvolumes are copied", lambda: count() > before + 5)
     server.kill()
     server.start().wait_ready()
     assert count() == before

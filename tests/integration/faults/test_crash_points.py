@@ -14,14 +14,14 @@ pytestmark = pytest.mark.slow
 def test_join_and_removal_can_be_retried_after_crash() -> None:
     report = sweep_crash_points(membership.open_fixture, first=17, step=151, tries=1)
     assert list(report.failed.values()) == []
-    assert len(report.reached) >= 3, f"not reached: {report.missed}"
+    assert len(report.reached) >= 3, f"crash points not reached: {report.missed}"
 
 
 @pytest.mark.timeout(900)
 def test_device_hotplug_is_atomic_under_crash() -> None:
     report = sweep_crash_points(partial(containers.open_fixture, ["plug"]), first=70, step=200, tries=1)
     assert list(report.failed.values()) == []
-    assert len(report.reached) >= 1, f"not reached: {report.missed}"
+    assert len(report.reached) >= 1, f"crash points not reached: {report.missed}"
 
 
 @pytest.mark.timeout(900)
@@ -33,4 +33,4 @@ def test_volume_change_is_consistent_after_crash() -> None:
         partial(containers.open_fixture, works, "btrfs"), first=3, step=9, tries=1, folders=files
     )
     assert list(report.failed.values()) == []
-    assert len(report.reached) >= 10, f"not reached: {report.missed}"
+    assert len(report.reached) >= 10, f"crash points not reached: {report.missed}"

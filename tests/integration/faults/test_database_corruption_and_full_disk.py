@@ -32,13 +32,13 @@ def check_resync(cluster: Cluster, member: Daemon) -> None:
     other = next(one for one in cluster.members if one is not member)
     member.start().wait_ready(20)
     assert "the database is damaged: resynchronizing from the other members" in member.output()
-    within(10, "all three vote again", lambda: voters(other) == {"m1", "m2", "m3"})
+    within(10, "there are three voters again", lambda: voters(other) == {"m1", "m2", "m3"})
     other.post("/1.0/profiles", {"name": f"after-{random.randrange(10**9)}"})
-    within(5, "all have one state", lambda: len(digests(cluster)) == 1)
+    within(5, "the database digests match", lambda: len(digests(cluster)) == 1)
 
 
 def test_member_resyncs_after_bit_flip(cluster: Cluster) -> None:
-    within(10, "all three vote", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
+    within(10, "there are three voters", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     follower = next(member for member in cluster.members if member is not cluster.leader())
     follower.kill()
     damage(follower, "journal")
@@ -49,7 +49,7 @@ def test_member_resyncs_after_bit_flip(cluster: Cluster) -> None:
 @pytest.mark.parametrize("kind", ["journal", "snapshot"])
 def test_member_resyncs_after_read_error(cluster: Cluster, kind: str) -> None:
     """Most disk corruption shows as an I/O error, not as wrong data."""
-    within(10, "all three vote", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
+    within(10, "there are three voters", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     follower = next(member for member in cluster.members if member is not cluster.leader())
     follower.kill()
     path = max((follower.directory / "raft").glob("journal-*")).with_name(f"{kind}-99999999")
@@ -58,7 +58,7 @@ def test_member_resyncs_after_read_error(cluster: Cluster, kind: str) -> None:
 
 
 def test_leader_resyncs_after_losing_database(cluster: Cluster) -> None:
-    within(10, "all three vote", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
+    within(10, "there are three voters", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     leader = cluster.leader()
     leader.kill()
     shutil.rmtree(leader.directory / "raft")
@@ -121,11 +121,11 @@ def test_container_exit_on_full_disk_does_not_crash_daemon(small: Daemon, image:
     state = "/1.0/containers/c1/state"
     ballast = fill(small)
     os.kill(small.get(state)["pid"], signal.SIGKILL)
-    within(10, "it has ended", lambda: small.get(state)["status"] == "Stopped")
+    within(10, "the container has stopped", lambda: small.get(state)["status"] == "Stopped")
     time.sleep(1)  # Both the state report and its local state file fail meanwhile.
     assert small.process is not None and small.process.poll() is None
     ballast.unlink()
-    within(10, "its end is reported", lambda: small.get("/1.0/containers/c1")["status"] == "Stopped")
+    within(10, "the stop is recorded", lambda: small.get("/1.0/containers/c1")["status"] == "Stopped")
     small.delete("/1.0/containers/c1")
 
 
@@ -154,14 +154,14 @@ def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, 
     small.start().wait_ready_without_quorum()
     began = time.monotonic()
     assert all("/1.0/profiles/last" in small.get("/1.0/profiles") for _ in range(20))
-    assert time.monotonic() - began < 20 * BARRIER_TIMEOUT / 2, "reads wait for barriers that cannot pass"
+    assert time.monotonic() - began < 20 * BARRIER_TIMEOUT / 2, "reads wait for barriers that cannot complete"
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused"})
     assert b"too full for the database" in small.command("cluster", "status").stdout
-    within(5, "its log says so", lambda: "no space left for the cluster database" in small.output())
+    within(5, "the full disk is logged", lambda: "no space left for the cluster database" in small.output())
     ballast.unlink()
-    within(10, "its stop is reported", lambda: small.wait_ready().delete("/1.0/containers/c1"))
+    within(10, "the stopped container can be deleted", lambda: small.wait_ready().delete("/1.0/containers/c1"))
 
 
 def check_recovery_advice(member: Daemon) -> None:

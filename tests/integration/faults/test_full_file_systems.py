@@ -65,7 +65,7 @@ def test_full_disk_is_detected_before_change_is_proposed(small: Daemon) -> None:
         small.post("/1.0/profiles", {"name": "refused", "description": "x" * 20_000})
     assert b"too full for the database" in small.command("cluster", "status").stdout
     (small.directory / "ballast").unlink()
-    within(10, "it has room", lambda: b"too full" not in small.command("cluster", "status").stdout)
+    within(10, "the disk has free space", lambda: b"too full" not in small.command("cluster", "status").stdout)
 
 
 @pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
@@ -73,9 +73,9 @@ def test_history_is_pruned_to_free_space_for_rejected_change(small: Daemon) -> N
     """A rejected change never reaches the Raft log, so no failed log write triggers the pruning."""
     for number in range(60):
         small.put("/1.0/profiles/default", {"description": f"{number:100000}"})
-    within(5, "there is an older half", lambda: len(list(small.directory.glob("raft/history-*"))) > 1)
+    within(5, "the history spans several files", lambda: len(list(small.directory.glob("raft/history-*"))) > 1)
     fill(small)
-    within(10, "it is taken", lambda: not small.post("/1.0/profiles", {"name": "new"}))
+    within(10, "the change is accepted", lambda: not small.post("/1.0/profiles", {"name": "new"}))
 
 
 def test_container_stopped_on_full_disk_stays_stopped(small: Daemon, image: bytes) -> None:
@@ -99,9 +99,9 @@ def test_container_stopped_on_full_disk_stays_stopped(small: Daemon, image: byte
     init = small.get(state)["pid"]
     small.kill()
     os.kill(init, signal.SIGKILL)
-    within(10, "it has ended", lambda: not Path(f"/proc/{init}").exists())
+    within(10, "init has exited", lambda: not Path(f"/proc/{init}").exists())
     small.start().wait_ready()
-    within(20, "it runs again", lambda: small.get(state)["status"] == "Running")
+    within(20, "the container is running again", lambda: small.get(state)["status"] == "Running")
 
 
 def power(member: Daemon) -> str:

@@ -34,7 +34,7 @@ def stopped(cluster: Cluster, container: str) -> Iterator[float]:
     cluster[3].signal(signal.SIGSTOP)
     yield time.monotonic()
     cluster[3].signal(signal.SIGCONT)
-    within(10, "it is back", lambda: cluster[1].get("/1.0/containers?recursion=2")[0]["status"] == "Running")
+    within(10, "m3 responds again", lambda: cluster[1].get("/1.0/containers?recursion=2")[0]["status"] == "Running")
 
 
 def timed(function: Callable[[], Any]) -> tuple[float, Any]:

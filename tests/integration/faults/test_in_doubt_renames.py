@@ -67,7 +67,7 @@ def test_volume_rename_is_rolled_back_after_crash_before_commit(slowed: Cluster)
             flag.unlink()
             time.sleep(0.3)  # Let it propose the final transaction.
             leader.kill()
-        within(10, "the others go on", lambda: slowed.leader() in others)
+        within(10, "a new leader is elected", lambda: slowed.leader() in others)
     finally:
         slowed.switch.heal(number)
     leader.start().wait_ready()

@@ -38,11 +38,17 @@ def test_in_doubt_delete_spares_new_pool_with_same_name(three: Cluster) -> None:
     with Scene(three, "").held(lambda: member.delete(f"{_POOLS}/other"), "DELETE"):
         three.switch.cut(number)
         flag.unlink()
-    within(20, "the others go on", lambda: other.get("/internal/cluster/status")["leader"] not in ("", member.name))
-    within(20, "they delete it", lambda: other.delete(f"{_POOLS}/other") or True)
+    within(
+        20, "a new leader is elected", lambda: other.get("/internal/cluster/status")["leader"] not in ("", member.name)
+    )
+    within(20, "the majority deletes the pool", lambda: other.delete(f"{_POOLS}/other") or True)
     other.post(_POOLS, _OTHER)
     three.switch.heal(number)
-    within(30, "its work has ended", lambda: any(words in member.output() for words in ("stood on", "response was")))
+    within(
+        30,
+        "the in-doubt delete finishes",
+        lambda: any(words in member.output() for words in ("stood on", "response was")),
+    )
     assert f"{_POOLS}/other" in other.get(_POOLS)
 
 
@@ -57,11 +63,11 @@ def test_leaving_member_keeps_volume_with_in_doubt_move(three: Cluster) -> None:
     with scene.held(lambda: member.request("POST", f"{VOLUMES}/work", move), "create volume", "create volume"):
         three.switch.cut(number)
     time.sleep(UNKNOWN)
-    within(30, "it is removed", lambda: other.delete(f"/1.0/cluster/members/{member.name}?force=1") or True)
+    within(30, "the member is removed", lambda: other.delete(f"/1.0/cluster/members/{member.name}?force=1") or True)
     three.switch.heal(number)
-    within(30, "it knows", lambda: member.get("/internal/cluster/status")["excluded"])
+    within(30, "the member reports its exclusion", lambda: member.get("/internal/cluster/status")["excluded"])
     time.sleep(2)
     member.command("cluster", "leave")
-    within(10, "the move has ended", lambda: not member.get(VOLUMES))
+    within(10, "the move has finished", lambda: not member.get(VOLUMES))
     assert (member.directory / "storage-pools/other/custom/default_work/data").read_text() == "precious"
     assert member.get(f"{_POOLS}/other/volumes/custom/work")

@@ -52,7 +52,7 @@ def test_crash_during_start_or_stop_leaves_consistent_state(server: Daemon, devi
         if status == "Running":
             assert server.lxc("exec", "-T", device_box, "--", "cat", "/dev/null").returncode == 0
             server.put(f"{url}/state", {"action": "stop", "force": True})
-        within(10, f"no trace after {delay} s", lambda: is_clean(server, device_box))
+        within(10, f"nothing is left of the crash at {delay} s", lambda: is_clean(server, device_box))
         server.put(f"{url}/state", {"action": "start"})
         assert {"eth0", "lo"} == server.get(f"{url}/state")["network"].keys()
         assert server.lxc("exec", "-T", device_box, "--", "test", "-c", "/dev/zz").returncode == 0
@@ -66,7 +66,7 @@ def settled(server: Daemon, url: str) -> str:
         shown, real = (server.get(path)["status"] for path in (url, f"{url}/state"))
         return str(shown) if shown == real else None
 
-    found: str = within(10, "one status", same)
+    found: str = within(10, "the recorded and actual status match", same)
     return found
 
 
@@ -156,7 +156,7 @@ def test_repeated_container_lifecycle_leaks_no_descriptors(server: Daemon, finge
     before = descriptors()
     for _ in range(50):
         live()
-    within(5, "closed descriptors", lambda: descriptors() <= before)
+    within(5, "the descriptors are closed", lambda: descriptors() <= before)
     assert host_resources(server, "lives") == set()
     assert "reconciliation" not in server.output()  # The reconciler must not keep retrying a deleted container.
     with pytest.raises(ApiError, match="not found$"):

@@ -37,7 +37,7 @@ def test_interrupted_create_is_rolled_back(server: Daemon, body: dict[str, objec
     assert server.request("POST", "/1.0/containers", body)[0] == 202
     within(10, "unpacking", lambda: (volume / "rootfs").exists())
     restart(server)
-    within(5, "no container", lambda: server.request("GET", "/1.0/containers/c1")[0] == 404)
+    within(5, "the container is deleted", lambda: server.request("GET", "/1.0/containers/c1")[0] == 404)
     assert not volume.exists()
     server.post("/1.0/containers", body)
     assert server.get("/1.0/containers/c1")["status"] == "Stopped"
@@ -77,7 +77,7 @@ def test_interrupted_copy_is_rolled_back(server: Daemon, body: dict[str, object]
         assert server.request("POST", "/1.0/containers", copy)[0] == 202
         within(10, f"copying {seen}", seen.exists)
         restart(server)
-        within(5, "no container", lambda: server.request("GET", "/1.0/containers/c2")[0] == 404)
+        within(5, "the copy is deleted", lambda: server.request("GET", "/1.0/containers/c2")[0] == 404)
         assert not (pool / "containers/c2").exists() and not (pool / "snapshots/c2").exists()
     server.post("/1.0/containers", copy)
     assert server.get("/1.0/containers/c2/snapshots") == ["/1.0/containers/c2/snapshots/before"]
@@ -92,7 +92,7 @@ def test_interrupted_publish_leaves_no_file(server: Daemon, body: dict[str, obje
     assert server.request("POST", "/1.0/images", wanted)[0] == 202
     within(10, "packing", lambda: set(images.iterdir()) - files)
     restart(server)
-    within(5, "no file of it", lambda: set(images.iterdir()) == files)
+    within(5, "the partial image file is deleted", lambda: set(images.iterdir()) == files)
     assert server.get("/1.0/images") == known
     done = server.post("/1.0/images", wanted)  # The first attempt does not block a retry.
     server.delete(f"/1.0/images/{done['metadata']['fingerprint']}")

@@ -32,7 +32,7 @@ def restart(member: Daemon) -> None:
 def die_at(member: Daemon, step: str, method: str, path: str, body: object = None) -> None:
     with ThreadPoolExecutor() as pool, at(member, step) as flag:
         pool.submit(member.call, method, path, body)
-        within(20, f"it has come to {step}", flag.read_text)
+        within(20, f"the daemon reaches {step}", flag.read_text)
         member.kill()
 
 
@@ -70,7 +70,7 @@ def test_rename_waits_for_crash_recovery(three: Cluster) -> None:
     die_at(member, "renamed", "POST", "/1.0/containers/e", {"name": "f"})
     with ThreadPoolExecutor() as pool, at(member, "finish") as flag:
         member.start()
-        within(20, "it finishes what was left", flag.read_text)
+        within(20, "crash recovery has begun", flag.read_text)
         wait([asked := pool.submit(member.post, "/1.0/containers/e", {"name": "g"})], timeout=2)
     asked.result()
     assert mark(member.wait_ready(), "g").exists()
@@ -89,7 +89,7 @@ def test_recovered_delete_spares_container_that_reuses_name(three: Cluster) -> N
 
     with ThreadPoolExecutor() as pool, at(member, "remove") as flag:
         member.start()
-        within(20, "it finishes what was left", flag.read_text)
+        within(20, "crash recovery has begun", flag.read_text)
         wait([pool.submit(replace)], timeout=3)
     member.wait_ready()
     assert [path.read_text() for name in ("old", "new") if (path := mark(member, name)).exists()] == ["new"]
@@ -102,7 +102,7 @@ def test_stale_database_does_not_delete_image(three: Cluster, image: bytes) -> N
     with ThreadPoolExecutor() as pool:
         with at(leader, "image") as flag:
             asked = pool.submit(leader.call, "POST", "/1.0/images", image)
-            within(20, "the files have their names", flag.read_text)
+            within(20, "the image files have their final names", flag.read_text)
             for member in others:
                 member.signal(signal.SIGSTOP)
         wait([asked], timeout=2)
@@ -110,9 +110,9 @@ def test_stale_database_does_not_delete_image(three: Cluster, image: bytes) -> N
             member.kill()
     with at(leader, "finish") as flag:
         leader.start().wait_ready_without_quorum()
-        within(20, "it has gone on alone", lambda: "cannot record the daemon start" in leader.output())
+        within(20, "the daemon starts without quorum", lambda: "cannot record the daemon start" in leader.output())
         others[0].start()
-        within(20, "it finishes what was left", flag.read_text)
+        within(20, "crash recovery has begun", flag.read_text)
     others[1].start()
     assert leader.wait_ready().get("/1.0/images") == [f"/1.0/images/{fingerprint}"]
     assert list(leader.directory.glob(f"images/{fingerprint}*"))
@@ -185,10 +185,10 @@ def test_earlier_delete_spares_files_of_in_doubt_upload(three: Cluster, image: b
         with ExitStack() as later:
             with at(leader, "purge"):
                 pool.submit(leader.delete, path)
-                within(20, "it is deleted", lambda: not leader.get("/1.0/images"))
+                within(20, "the image is deleted", lambda: not leader.get("/1.0/images"))
                 flag = later.enter_context(at(leader, "image"))
                 asked = pool.submit(leader.post, "/1.0/images", image)
-                within(20, "the files have their names", flag.read_text)
+                within(20, "the image files have their final names", flag.read_text)
             for member in others:
                 member.signal(signal.SIGSTOP)
         wait([asked], timeout=COMMIT_TIMEOUT + 2)

@@ -51,6 +51,6 @@ def test_member_keeps_running_if_new_key_does_not_fit(small: Daemon, pages: int)
         is_new = before is not None and (small.directory / "server.crt").read_text() != before.certificate
         return is_new or "own key is still the cluster's" in small.output()
 
-    within(10, "it has tried", has_tried)
+    within(10, "the daemon has tried to replace its key", has_tried)
     small.kill()
     small.start().wait_ready_without_quorum()

@@ -16,7 +16,11 @@ pytestmark = pytest.mark.slow
 def lonely(cluster: Cluster, image: bytes) -> Iterator[Daemon]:
     """The first of three members, with the stopped container `alone`. The others are down until teardown."""
     first, *others = cluster.members
-    within(10, "all three vote", lambda: all(one["database"] for one in first.get("/1.0/cluster/members?recursion=1")))
+    within(
+        10,
+        "there are three voters",
+        lambda: all(one["database"] for one in first.get("/1.0/cluster/members?recursion=1")),
+    )
     first.call("POST", "/1.0/images", image)
     fingerprint = first.get("/1.0/images")[0].rsplit("/", 1)[1]
     source = {"type": "image", "fingerprint": fingerprint}
@@ -26,7 +30,7 @@ def lonely(cluster: Cluster, image: bytes) -> Iterator[Daemon]:
     for member in others:
         member.kill()
     try:
-        within(10, "the member knows that it is alone", lambda: first.get("/internal/cluster/status")["missing"])
+        within(10, "the member has lost quorum", lambda: first.get("/internal/cluster/status")["missing"])
         yield first
     finally:
         bring_back(others)
@@ -92,7 +96,9 @@ def test_member_started_without_quorum_manages_containers(cluster: Cluster, lone
     lonely.kill()
     lonely.start().wait_ready_without_quorum()
     command = {"command": ["true"], "environment": {}, "wait-for-websocket": False, "interactive": False}
-    done = within(10, "what runs is found", lambda: lonely.post("/1.0/containers/alone/exec", command))
+    done = within(
+        10, "exec in the running container succeeds", lambda: lonely.post("/1.0/containers/alone/exec", command)
+    )
     assert done["metadata"]["return"] == 0
     for action, status in (("stop", "Stopped"), ("start", "Running"), ("stop", "Stopped")):
         change(lonely, action)
@@ -105,7 +111,7 @@ def test_member_started_without_quorum_manages_containers(cluster: Cluster, lone
     lonely.wait_ready(30)
     assert lonely.get("/1.0/containers/alone")["status"] == "Stopped"  # It was stopped on purpose.
     change(lonely, "start")
-    within(5, "others see it", lambda: cluster[2].get("/1.0/containers/alone")["status"] == "Running")
+    within(5, "m2 sees the container running", lambda: cluster[2].get("/1.0/containers/alone")["status"] == "Running")
     change(lonely, "stop")
 
 
@@ -114,7 +120,7 @@ def test_container_stopped_without_quorum_is_not_autostarted(cluster: Cluster, l
     change(lonely, "start")
     for member in others:
         member.kill()
-    within(10, "it is alone", lambda: lonely.get("/internal/cluster/status")["missing"])
+    within(10, "the member has lost quorum", lambda: lonely.get("/internal/cluster/status")["missing"])
     change(lonely, "stop")
     lonely.kill()
     lonely.start().wait_ready_without_quorum()
@@ -127,10 +133,10 @@ def test_host_shutdown_stops_containers_without_quorum(cluster: Cluster, lonely:
     change(lonely, "start")
     lonely.kill()
     lonely.start().wait_ready_without_quorum()
-    pid = within(10, "it is found", lambda: lonely.get("/1.0/containers/alone/state")["pid"])
+    pid = within(10, "the daemon reattaches to the container", lambda: lonely.get("/1.0/containers/alone/state")["pid"])
     lonely.command("shutdown", "--timeout", "30")
     assert lonely.process is not None and lonely.process.wait(10) == 0
     assert not Path(f"/proc/{pid}").exists()
     lonely.start().wait_ready_without_quorum()
-    within(15, "it starts with its daemon", lambda: lonely.get("/1.0/containers/alone/state")["pid"])
+    within(15, "the container is autostarted", lambda: lonely.get("/1.0/containers/alone/state")["pid"])
     change(lonely, "stop")

@@ -42,7 +42,9 @@ def _change(member: Daemon, path: str, *actions: str) -> None:
 
 
 def _await_reports(member: Daemon) -> None:
-    within(20, "all is reported", lambda: not list((member.directory / "notes" / UNREPORTED).iterdir()))
+    within(
+        20, "all queued reports are committed", lambda: not list((member.directory / "notes" / UNREPORTED).iterdir())
+    )
 
 
 def test_first_start_templates_are_rendered_once(scene: Scene) -> None:

@@ -61,7 +61,7 @@ def test_pending_update_rollback_does_not_block_forced_stop(scene: Scene) -> Non
 
     def end() -> None:
         member.request("PUT", f"{path}/state", {"action": "stop", "force": True})
-        within(10, "it has ended", lambda: not init.exists())
+        within(10, "init has exited", lambda: not init.exists())
 
     scene.cut_off(partial(member.patch, path, _REFUSED), "roll back", meanwhile=end)
     assert "user.refused" not in member.get(path)["config"]
@@ -70,7 +70,7 @@ def test_pending_update_rollback_does_not_block_forced_stop(scene: Scene) -> Non
 def test_failed_update_with_late_commit_is_rolled_back(scene: Scene) -> None:
     path = scene.create("doubted")
     scene.late(partial(scene.member.patch, path, _REFUSED))
-    within(10, "it is taken back", lambda: "user.refused" not in scene.member.get(path)["config"])
+    within(10, "the update is rolled back", lambda: "user.refused" not in scene.member.get(path)["config"])
 
 
 def test_rollback_to_deleted_profile_keeps_root_disk(scene: Scene) -> None:
@@ -105,9 +105,13 @@ _KINDS = {"container": "create container", "volume": "create volume", "snapshot"
 def test_create_with_late_reservation_completes(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "reserved")
     scene.late(partial(scene.member.post, f"{url}?target={scene.member.name}", body))
-    within(10, "it is made", lambda: "reserved" in _names(scene, url))
+    within(10, "the object is listed", lambda: "reserved" in _names(scene, url))
     if kind == "container":  # A container is listed while it is still being created.
-        within(10, "it is whole", lambda: scene.member.patch(f"{url}/reserved", {"description": "whole"}) or True)
+        within(
+            10,
+            "the container is fully created",
+            lambda: scene.member.patch(f"{url}/reserved", {"description": "whole"}) or True,
+        )
 
 
 @pytest.mark.parametrize("kind", _KINDS)
@@ -115,7 +119,7 @@ def test_unconfirmed_create_releases_name(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "unconfirmed")
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)
     scene.cut_off(create, _KINDS[kind], _KINDS[kind])
-    within(10, "its name is free", lambda: create() or True)
+    within(10, "the name is released", lambda: create() or True)
 
 
 @pytest.mark.parametrize("kind", _KINDS)
@@ -129,7 +133,7 @@ def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, faul
         scene.late(delete)
     else:
         scene.cut_off(delete, f"delete record of {kind}")
-    within(15, "its name is free", lambda: create() or True)
+    within(15, "the name is released", lambda: create() or True)
 
 
 def test_volume_is_not_reserved_over_orphaned_data(scene: Scene) -> None:
@@ -149,7 +153,7 @@ def test_pool_backing_store_is_removed_after_late_delete_commit(scene: Scene) ->
     headers = {"X-LXD-Node-Transaction": member.get("/internal/transaction")}
     delete = partial(member.call, "DELETE", "/1.0/storage-pools/late", None, headers)
     scene.late(delete)
-    within(10, "it goes", lambda: "what it stood on is removed: late" in member.output())
+    within(10, "the backing store is removed", lambda: "what it stood on is removed: late" in member.output())
     delete()
 
 
@@ -159,4 +163,4 @@ def test_batched_record_deletion_completes_after_quorum_loss(scene: Scene) -> No
     for number in range(201):
         member.post(f"{path}/snapshots", {"name": str(number)})
     scene.cut_off(lambda: member.delete(path), "delete record of container many")
-    within(10, "its name is free", lambda: scene.create("many", source={"type": "none"}))
+    within(10, "the name is released", lambda: scene.create("many", source={"type": "none"}))

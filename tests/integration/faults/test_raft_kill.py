@@ -127,4 +127,4 @@ async def test_no_acknowledged_write_is_lost(cluster: Cluster) -> None:
         nursery.cancel_scope.cancel()
     assert len(cluster.acknowledged) > 50
     for state in await cluster.same_states(20):
-        assert not cluster.acknowledged - set(state[1:]), "acknowledged writes are lost"
+        assert not cluster.acknowledged - set(state[1:]), "acknowledged writes were lost"

@@ -114,7 +114,7 @@ def test_interrupted_start_is_rolled_back(server: Daemon, box: Path) -> None:
     (box / "starting").touch()
     restart(server)
     assert not (box / "plugged").exists()
-    within(scaled_timeout(5), "it is known to be stopped", lambda: status(server) == "Stopped")
+    within(scaled_timeout(5), "the status is Stopped", lambda: status(server) == "Stopped")
     change(server, "start")
     restart(server)
     assert status(server) == "Running"
@@ -142,13 +142,13 @@ def gate(server: Daemon, box: Path, tmp_path: Path) -> Callable[[str], tuple[Pat
 def test_interrupted_restart_is_completed(server: Daemon, gate: Callable[[str], tuple[Path, Path]]) -> None:
     begun, go = gate("pre-start")
     assert server.request("PUT", f"{URL}/state", {"action": "restart", "force": True})[0] == 202
-    within(10, "it is about to start", begun.exists)
+    within(10, "the container is about to start", begun.exists)
     server.kill()
     server.start()
-    within(scaled_timeout(15), "the start of before is taken back", lambda: not tools(begun.with_name("hook")))
+    within(scaled_timeout(15), "the interrupted start is rolled back", lambda: not tools(begun.with_name("hook")))
     go.touch()
     server.wait_ready()
-    within(scaled_timeout(10), "it runs again", lambda: status(server) == "Running")
+    within(scaled_timeout(10), "the container is running again", lambda: status(server) == "Running")
 
 
 def test_container_stopped_by_interrupted_restore_is_restarted(
@@ -158,12 +158,12 @@ def test_container_stopped_by_interrupted_restore_is_restarted(
     begun, go = gate("post-stop")
     server.patch(URL, {"config": {"user.a": "since"}})
     assert server.request("PUT", URL, {"restore": "s"})[0] == 202
-    within(10, "it has been stopped", begun.exists)
+    within(10, "the container has been stopped", begun.exists)
     server.kill()
     go.touch()
-    within(10, "all of it has ended", lambda: not tools(begun.with_name("hook")))
+    within(10, "the hook has exited", lambda: not tools(begun.with_name("hook")))
     server.start().wait_ready()
-    within(scaled_timeout(10), "it runs again", lambda: status(server) == "Running")
+    within(scaled_timeout(10), "the container is running again", lambda: status(server) == "Running")
     assert server.get(URL)["config"]["user.a"] == "since"  # The restore had not changed anything yet.
 
 
@@ -177,7 +177,9 @@ def test_interrupted_hotplug_is_completed(server: Daemon, box: Path) -> None:
     (box / "plugged").write_text(json.dumps(plugged))
     server.start().wait_ready()
     within(
-        scaled_timeout(10), "it is plugged", lambda: json.loads((box / "plugged").read_text())["eth1"]["entry"] == nic
+        scaled_timeout(10),
+        "the NIC is attached",
+        lambda: json.loads((box / "plugged").read_text())["eth1"]["entry"] == nic,
     )
     assert "eth1" in server.get(f"{URL}/state")["network"]
     assert run(*host_of(server).enter, "ip", "-o", "link").count("veth") == 2
@@ -193,7 +195,7 @@ def test_unapplied_limit_is_applied_at_restart(server: Daemon, box: Path) -> Non
     assert applied["config"].pop("limits.processes") == "100"
     (box / "applied").write_text(json.dumps(applied))
     server.start().wait_ready()
-    within(scaled_timeout(10), "it is in force", lambda: groups.read("pids", "pids.max") == "100")
+    within(scaled_timeout(10), "the limit is applied", lambda: groups.read("pids", "pids.max") == "100")
 
 
 def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Path) -> None:
@@ -201,7 +203,11 @@ def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Pat
     server.kill()
     groups.freeze(True)
     server.start().wait_ready()
-    within(scaled_timeout(5), "it goes on, and is known to", lambda: not groups.frozen and status(server) == "Running")
+    within(
+        scaled_timeout(5),
+        "the container is thawed and Running",
+        lambda: not groups.frozen and status(server) == "Running",
+    )
     change(server, "freeze")
     restart(server)
     assert groups.frozen and status(server) == "Frozen"  # A freeze by the user persists.
@@ -235,7 +241,7 @@ def test_container_is_thawed_despite_slow_cgroup_access(
         slow.setitem(server.extra, "PYTHONPATH", str(tmp_path))
         server.start().wait_ready()
         assert status(server) == "Running" and groups.frozen
-    within(scaled_timeout(5), "it goes on", lambda: not groups.frozen)
+    within(scaled_timeout(5), "the container is thawed", lambda: not groups.frozen)
     restart(server)
     assert server.get(f"{URL}/state")["pid"] == pid
 

@@ -50,7 +50,9 @@ def alone(three: Cluster, member: Daemon) -> Iterator[None]:
     """Start the member alone, and the others after the block."""
     said = member.output().count("cannot record the daemon start")
     member.start().wait_ready_without_quorum()
-    within(20, "it goes on alone", lambda: member.output().count("cannot record the daemon start") > said)
+    within(
+        20, "the daemon starts without quorum", lambda: member.output().count("cannot record the daemon start") > said
+    )
     time.sleep(3)  # For its containers.
     yield
     for one in three.members:
@@ -70,7 +72,7 @@ def test_lost_start_takes_effect_once_quorum_returns(three: Cluster, member: Dae
         pass
     other = next(one for one in three.members if one is not member)
     wanted = "Stopped" if autostart else "Running"
-    within(10, "all know it", lambda: other.get("/1.0/containers?recursion=1")[0]["status"] == wanted)
+    within(10, "the peer sees the status", lambda: other.get("/1.0/containers?recursion=1")[0]["status"] == wanted)
     assert member.get(f"{URL}/state")["status"] == wanted
 
 
@@ -79,11 +81,11 @@ def test_last_change_before_crash_is_applied_without_quorum(three: Cluster, memb
     create(member, {"security.privileged": "true", "boot.autostart": "true"})
     member.patch(URL, {"config": {"security.privileged": "false"}})
     last = member.get("/internal/cluster/standing")["index"]
-    within(10, "its disk has that", lambda: recovery.read(member.directory / "raft").position.index >= last)
+    within(10, "the change is on disk", lambda: recovery.read(member.directory / "raft").position.index >= last)
     for one in three.members:
         one.kill()
     with alone(three, member):
-        pid = within(20, "it starts with its daemon", lambda: pid_of(member))
+        pid = within(20, "the container is autostarted", lambda: pid_of(member))
         assert Path(f"/proc/{pid}/uid_map").read_text().split()[1] != "0"
 
 
@@ -95,7 +97,7 @@ def test_stale_member_leaves_host_unchanged_and_reports_it(three: Cluster, membe
     with unpersisted(three, member):
         member.put(URL, {**member.get(URL), "devices": {}})
     member.start().wait_ready_without_quorum()
-    within(20, "it waits", lambda: "older than the host" in member.output())
+    within(20, "the member logs its stale database", lambda: "older than the host" in member.output())
     member.kill()
     with alone(three, member):
         with pytest.raises(ApiError, match="start the other members") as refused:
@@ -134,7 +136,7 @@ def test_stopped_container_is_not_autostarted_again_with_quorum(three: Cluster, 
     with unpersisted(three, member):
         pass
     with alone(three, member):
-        within(20, "it runs", lambda: pid_of(member))
+        within(20, "the container is running", lambda: pid_of(member))
         member.put(f"{URL}/state", {"action": "stop", "force": True})
     assert not pid_of(member)
 
@@ -176,9 +178,9 @@ def test_container_that_is_no_longer_ephemeral_is_kept(three: Cluster, member: D
         member.patch(URL, {"ephemeral": False})
     (member.directory / "bookmark").unlink()
     with at(member, "condemn") as flag, alone(three, member):
-        within(20, "it is taken up", lambda: pid_of(member) == pid)
+        within(20, "the daemon reattaches to the container", lambda: pid_of(member) == pid)
         os.kill(pid, signal.SIGKILL)
-        within(20, "it is about to be deleted", flag.read_text)
+        within(20, "the container is about to be deleted", flag.read_text)
     time.sleep(2)
     assert member.get("/1.0/containers") == [URL]
 
@@ -248,7 +250,7 @@ def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path)
         make(member := follower(three := next(made)), "c")
         flag = removal.enter_context(at(member, "remove"))
         deleted = pool.submit(member.delete, URL)
-        within(20, "it is condemned", flag.read_text)
+        within(20, "the delete reaches the pause point", flag.read_text)
         with unpersisted(three, member):
             removal.close()
             deleted.result()
@@ -295,17 +297,19 @@ def test_member_with_full_disk_stops_containers_without_quorum(three: Cluster, m
     with at(member, "full"):
         three.leader().post("/1.0/profiles", {"name": "fills"})
         within(
-            10, "it knows of its disk", lambda: b"is full" in member.request("POST", "/1.0/profiles", {"name": "x"})[2]
+            10,
+            "the full disk is detected",
+            lambda: b"is full" in member.request("POST", "/1.0/profiles", {"name": "x"})[2],
         )
         member.put(f"{URL}/state", {"action": "freeze"})
         for one in three.members:
             one.kill()
         member.start().wait_ready_without_quorum()
-        within(20, "it is taken up", lambda: pid_of(member) == pid)
+        within(20, "the daemon reattaches to the container", lambda: pid_of(member) == pid)
         member.put(f"{URL}/state", {"action": "stop", "force": True})
     for one in [one if one is member else one.start() for one in three.members]:
         one.wait_ready(30)
-    within(10, "that is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
+    within(10, "the stop is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
 def test_member_with_full_disk_stops_containers_after_catching_up(three: Cluster, member: Daemon) -> None:
@@ -316,10 +320,10 @@ def test_member_with_full_disk_stops_containers_after_catching_up(three: Cluster
         three.leader().patch("/1.0/profiles/default", {"config": {"user.note": "the log lacks this"}})
         member.kill()
         member.start().wait_ready_without_quorum()
-        within(20, "it is taken up", lambda: pid_of(member) == pid)
+        within(20, "the daemon reattaches to the container", lambda: pid_of(member) == pid)
         member.put(f"{URL}/state", {"action": "stop", "force": True})
     member.wait_ready(30)
-    within(10, "that is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
+    within(10, "the stop is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
 def test_deleted_network_is_not_recreated(three: Cluster, member: Daemon) -> None:
@@ -349,7 +353,7 @@ def test_unreported_running_container_is_not_deleted_before_reattach(three: Clus
     create(member)
     for one in (others := [one for one in three.members if one is not member]):
         one.kill()
-    within(10, "it misses them, and proposes nothing", lambda: member.get("/internal/cluster/status")["missing"])
+    within(10, "the member has lost quorum", lambda: member.get("/internal/cluster/status")["missing"])
     pid = start(member)
     member.kill()
     for one in [one.start() for one in others]:

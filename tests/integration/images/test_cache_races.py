@@ -74,14 +74,14 @@ def _held(server: Daemon, verb: str, fingerprint: str) -> Iterator[str]:
         yield f"waits: {request}"
     finally:
         flag.unlink()
-    within(10, "it has ended", lambda: f"ended: {request}" in server.output())
+    within(10, "the paused transaction finishes", lambda: f"ended: {request}" in server.output())
 
 
 def test_image_copied_during_expiry_is_kept(servers: Cluster) -> None:
     server, source = servers[2], _cached(servers, 1)
     with _held(server, "delete", source["fingerprint"]) as words:
         server.patch("/1.0", {"config": {"images.remote_cache_expiry": "1"}})
-        within(10, "it is about to expire", lambda: words in server.output())
+        within(10, "the expiry is paused", lambda: words in server.output())
         server.post(IMAGES, {"source": source})
     assert not server.get(f"{IMAGES}/{source['fingerprint']}")["cached"]
 
@@ -91,7 +91,7 @@ def test_copy_keeps_concurrent_image_update(servers: Cluster) -> None:
     path = f"{IMAGES}/{source['fingerprint']}"
     with ThreadPoolExecutor() as threads, _held(server, "keep", source["fingerprint"]) as words:
         copy = threads.submit(server.post, IMAGES, {"source": source})
-        within(10, "it is about to be kept", lambda: words in server.output())
+        within(10, "the copy is paused", lambda: words in server.output())
         server.patch(path, {"properties": {"mine": "yes"}})
     copy.result()
     found = server.get(path)

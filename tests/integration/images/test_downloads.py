@@ -195,7 +195,7 @@ def test_download_does_not_wait_for_slow_server_with_same_image(site: https_serv
     slow, healthy = SimplestreamsRemote(site, "/slow"), SimplestreamsRemote(site, "/healthy")
     site.held = {slow.paths[1]}
     waiting = start_operation(member, IMAGES, {"source": slow.source(alias="bb")})
-    within(10, "it downloads", lambda: f"GET {slow.paths[1]}" in site.requests)
+    within(10, "the download has begun", lambda: f"GET {slow.paths[1]}" in site.requests)
     member.post(CONTAINERS, {"name": "quick", "source": healthy.source(alias="bb")})
     assert member.get(waiting)["status"] == "Running"
     site.release()
@@ -213,10 +213,10 @@ def test_slow_server_does_not_block_updates_from_others(site: https_server.Https
     site.held = {held.paths[1]}
     member.kill()
     member.start().wait_ready()
-    within(20, "the healthy one's new image", lambda: f"{IMAGES}/{new.fingerprint}" in member.get(IMAGES))
+    within(20, "the healthy server's image is updated", lambda: f"{IMAGES}/{new.fingerprint}" in member.get(IMAGES))
     site.release()
     both = sorted(f"{IMAGES}/{one.fingerprint}" for one in (held, new))
-    within(20, "the slow one's", lambda: sorted(member.get(IMAGES)) == both)
+    within(20, "the slow server's image is updated", lambda: sorted(member.get(IMAGES)) == both)
 
 
 def test_disabling_auto_update_aborts_running_update(
@@ -235,10 +235,10 @@ def test_disabling_auto_update_aborts_running_update(
     before = ends()
     member.kill()
     member.start().wait_ready()
-    within(20, "the new one is downloaded", lambda: f"GET {old.paths[1]}" in site.requests)
+    within(20, "the new image is downloading", lambda: f"GET {old.paths[1]}" in site.requests)
     member.patch(path, {"auto_update": False})
     site.release()
-    within(20, "the update has ended", lambda: ends() > before)
+    within(20, "the update has finished", lambda: ends() > before)
     assert member.get(IMAGES) == [path]
 
 
@@ -329,7 +329,7 @@ def test_concurrent_downloads_are_shared_and_report_progress(site: https_server.
         start_operation(member, f"{CONTAINERS}?target={at}", {"name": f"on-{at}", "source": pinned})
         for at in ("m2", "m3")
     ]
-    within(10, "the other member downloads, too", lambda: site.requests.count(f"GET {streams.paths[1]}") == 2)
+    within(10, "both members are downloading", lambda: site.requests.count(f"GET {streams.paths[1]}") == 2)
     site.release()
     for operation in (first, *made):
         assert member.get(f"{operation}/wait")["status"] == "Success"
@@ -340,7 +340,7 @@ def test_download_can_be_cancelled(site: https_server.HttpsSite, member: Daemon)
     streams = SimplestreamsRemote(site, "/cancelled")
     site.held = {streams.paths[1]}
     operation = start_operation(member, CONTAINERS, {"name": "c", "source": streams.source(alias="bb")})
-    within(10, "it downloads", lambda: f"GET {streams.paths[1]}" in site.requests)
+    within(10, "the download has begun", lambda: f"GET {streams.paths[1]}" in site.requests)
     assert member.get(operation)["may_cancel"]
     member.delete(operation)
     assert member.get(f"{operation}/wait")["status"] == "Cancelled"
@@ -352,7 +352,7 @@ def test_crash_during_download_leaves_no_files(site: https_server.HttpsSite, mem
     streams = SimplestreamsRemote(site, "/killed")
     site.held = {streams.paths[1]}
     start_operation(member, IMAGES, {"source": streams.source(alias="bb")})
-    within(10, "it downloads", lambda: list((member.directory / "images").glob(".incoming-*")))
+    within(10, "the download has begun", lambda: list((member.directory / "images").glob(".incoming-*")))
     member.kill()
     site.release()
     member.start().wait_ready()

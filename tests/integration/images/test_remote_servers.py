@@ -212,7 +212,7 @@ def test_image_is_refreshed_from_its_source(other: Daemon, cluster: Cluster, mem
     shown = member.get(f"{IMAGES}/{new}")
     assert shown["auto_update"] and not shown["public"] and [one["name"] for one in shown["aliases"]] == ["here"]
     assert cluster[3].post(f"{IMAGES}/{new}/refresh", {})["metadata"] == {"refreshed": False}
-    within(5, "its files are gone", lambda: not (member.directory / "images" / old).exists())
+    within(5, "the old image files are deleted", lambda: not (member.directory / "images" / old).exists())
     assert b"already up to date" in member.lxc("image", "refresh", "here").stdout
     own = upload(member, unique_image(3))
     with pytest.raises(ApiError, match="has no update source$"):
@@ -231,7 +231,7 @@ def test_images_are_updated_at_daemon_start(other: Daemon, member: Daemon) -> No
     member.kill()
     member.start().wait_ready()
     wanted = sorted(f"{IMAGES}/{one}" for one in (new, left))  # An image that its server has deleted is kept.
-    within(20, "the newer one", lambda: sorted(member.get(IMAGES)) == wanted)
+    within(20, "the image is updated", lambda: sorted(member.get(IMAGES)) == wanted)
     assert old not in member.get(IMAGES)
 
 
@@ -242,11 +242,11 @@ def test_cached_image_expires(other: Daemon, cluster: Cluster, member: Daemon, c
     clock.set_clock(9 * 86400 + 60)
     try:
         member.patch("/1.0", {"config": {"images.remote_cache_expiry": "9"}})
-        within(10, "it has expired", lambda: member.get(IMAGES) == [f"{IMAGES}/{copied}"])
+        within(10, "the cached image has expired", lambda: member.get(IMAGES) == [f"{IMAGES}/{copied}"])
     finally:
         clock.set_clock(0)
         member.patch("/1.0", {"config": {"images.remote_cache_expiry": ""}})
-    within(5, "its files are gone", lambda: not (cluster[3].directory / "images" / cached).exists())
+    within(5, "the image files are deleted", lambda: not (cluster[3].directory / "images" / cached).exists())
 
 
 def test_image_server_crash_during_download_leaves_nothing(other: Daemon, member: Daemon) -> None:
@@ -256,7 +256,7 @@ def test_image_server_crash_during_download_leaves_nothing(other: Daemon, member
     run(*link, "replace", "dev", "eth0", "root", "tbf", "rate", "40mbit", "burst", "64kb", "latency", "400ms")
     try:
         operation = start_operation(member, CONTAINERS, {"name": "fallen", "source": source(other, alias="big")})
-        within(10, "it comes", lambda: list((member.directory / "images").glob(".incoming-*")))
+        within(10, "the download has begun", lambda: list((member.directory / "images").glob(".incoming-*")))
         other.kill()
     finally:
         run(*link, "del", "dev", "eth0", "root")

@@ -130,8 +130,8 @@ def test_interrupted_upload_leaves_no_files(server: Daemon) -> None:
         client.connect(str(server.socket))
         head = f"POST {IMAGES} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(content)}\r\n\r\n"
         client.sendall(head.encode() + content[:-10])
-        within(5, "it arrives", lambda: any((server.directory / "images").iterdir()))
-    within(5, "nothing of it is left", lambda: not any((server.directory / "images").iterdir()))
+        within(5, "the upload has begun", lambda: any((server.directory / "images").iterdir()))
+    within(5, "the partial upload is deleted", lambda: not any((server.directory / "images").iterdir()))
     assert server.get(IMAGES) == []
 
 
@@ -169,7 +169,7 @@ def test_concurrent_uploads_of_same_image_succeed_once(cluster: Cluster) -> None
     assert sorted(outcomes) == sorted([fingerprint, *["Image with same fingerprint already exists"] * 2])
     assert cluster[1].get(IMAGES) == [f"{IMAGES}/{fingerprint}"]
     remove(cluster[2], fingerprint)
-    within(5, "no member has its files", lambda: not any(_has(member, fingerprint) for member in cluster.members))
+    within(5, "the image files are deleted", lambda: not any(_has(member, fingerprint) for member in cluster.members))
 
 
 def test_duplicate_upload_is_rejected(server: Daemon, image: bytes) -> None:
@@ -271,9 +271,9 @@ def test_image_is_fetched_on_demand_and_deleted_everywhere(cluster: Cluster) -> 
         assert cluster[1].get(f"{operation['operation']}/wait")["status"] == "Success"
     assert [_has(member, fingerprint) for member in cluster.members] == [True, False, True]
     used = f"{IMAGES}/{fingerprint}"
-    within(5, "its use", lambda: not cluster[2].get(used)["last_used_at"].startswith("0001"))
+    within(5, "last_used_at is set", lambda: not cluster[2].get(used)["last_used_at"].startswith("0001"))
     cluster[2].delete(f"{IMAGES}/{fingerprint}")
-    within(5, "no member has its files", lambda: not any(_has(member, fingerprint) for member in cluster.members))
+    within(5, "the image files are deleted", lambda: not any(_has(member, fingerprint) for member in cluster.members))
     assert cluster[1].get(IMAGES) == []
     for name in ("f1", "f2", "f3"):
         cluster[1].delete(f"/1.0/containers/{name}")
@@ -321,7 +321,7 @@ def test_untrusted_client_needs_public_image_or_secret(server: Daemon, image: by
     assert untrusted_request(server, f"{IMAGES}/{private}/export?secret={secret}") == (200, image)
     assert untrusted_request(server, f"{IMAGES}/{public}/export?secret={secret}")[0] == 200
     within(
-        10, "the secret is used up", lambda: untrusted_request(server, f"{IMAGES}/{private}?secret={secret}")[0] == 404
+        10, "the secret is consumed", lambda: untrusted_request(server, f"{IMAGES}/{private}?secret={secret}")[0] == 404
     )
     for fingerprint in (private, public):
         remove(server, fingerprint)

@@ -158,10 +158,10 @@ def test_profile_of_exited_container_is_unloaded_at_restart(box: Box, server: Da
     init = box.init
     server.kill()
     subprocess.run(["kill", "-9", str(init)], check=True)
-    within(30, "init has ended", lambda: not Path(f"/proc/{init}").exists())
+    within(30, "init has exited", lambda: not Path(f"/proc/{init}").exists())
     assert box.is_loaded()
     server.start().wait_ready(120)
-    within(60, "its end is noticed", lambda: server.get(box.url)["status"] == "Stopped" and not box.is_loaded())
+    within(60, "the exit is detected", lambda: server.get(box.url)["status"] == "Stopped" and not box.is_loaded())
 
 
 @pytest.mark.parametrize("box", [{"security.nesting": "true"}], indirect=True)

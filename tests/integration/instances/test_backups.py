@@ -302,8 +302,8 @@ def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) ->
     within(10, "packing", lambda: list(folder.iterdir()))
     server.kill()
     server.start().wait_ready()
-    within(5, "no file", lambda: not list(folder.iterdir()))
-    within(5, "no document", lambda: server.get(f"/1.0/containers/{large}/backups") == [])
+    within(5, "the backup file is deleted", lambda: not list(folder.iterdir()))
+    within(5, "the backup record is deleted", lambda: server.get(f"/1.0/containers/{large}/backups") == [])
     assert server.get(f"/1.0/containers/{large}/state")["status"] == "Running"
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
 
@@ -317,7 +317,7 @@ def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str
     within(scaled_timeout(10), "unpacking", lambda: (volumes[0] / "rootfs").exists())
     server.kill()
     server.start().wait_ready()
-    within(5, "no container", lambda: server.request("GET", f"/1.0/containers/{large}")[0] == 404)
+    within(5, "the container is deleted", lambda: server.request("GET", f"/1.0/containers/{large}")[0] == 404)
     assert not any(volume.exists() for volume in volumes)
     import_backup(server, content)
     assert server.get(f"/1.0/containers/{large}/snapshots") == [f"/1.0/containers/{large}/snapshots/s"]

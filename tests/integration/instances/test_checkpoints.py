@@ -77,7 +77,11 @@ def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -
     assert counter.run("grep -x 777 /proc/sys/net/core/somaxconn") == 0
     restored = counter.api.get(f"{counter.url}/state")["pid"]
     counter.run("(sleep 1; reboot -f) > /dev/null 2>&1 &")
-    within(30, "it has a new init", lambda: counter.api.get(f"{counter.url}/state")["pid"] not in (restored, 0, -1))
+    within(
+        30,
+        "the container has a new init",
+        lambda: counter.api.get(f"{counter.url}/state")["pid"] not in (restored, 0, -1),
+    )
 
 
 @requires_criu
@@ -109,7 +113,7 @@ def test_stateless_start_discards_checkpoint(counter: Counter) -> None:
     counter.change("start")
     assert counter.status_and_stateful() == ("Running", False)
     assert not counter.state.exists()
-    within(30, "it counts from the beginning", lambda: 0 < counter.count() < reached)
+    within(30, "the counter restarts from zero", lambda: 0 < counter.count() < reached)
 
 
 @requires_criu
@@ -134,10 +138,10 @@ def test_crash_during_restore_does_not_block_rename(counter: Counter) -> None:
     assert server.process is not None
     mounts = Path(f"/proc/{server.process.pid}/mountinfo")
     server.request("PUT", f"{counter.url}/state", {"action": "start", "stateful": True})
-    within(30, "its files are mounted", lambda: f"/starts/{name}/" in mounts.read_text())
+    within(30, "the rootfs is mounted", lambda: f"/starts/{name}/" in mounts.read_text())
     server.kill()
     server.start().wait_ready()
-    within(30, "it is known how it is", lambda: counter.status_and_stateful()[0] == "Stopped")
+    within(30, "the status is Stopped", lambda: counter.status_and_stateful()[0] == "Stopped")
     server.post(counter.url, {"name": "renamed"})
     server.post("/1.0/containers/renamed", {"name": name})
     assert counter.count() > 3

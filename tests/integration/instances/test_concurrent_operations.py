@@ -113,7 +113,7 @@ def wait_for_states(servers: Cluster, before: Sequence[set[str]]) -> None:
         assert not any(left.values()), left
         return True
 
-    within(scaled_timeout(10), "nothing is left", is_clean)
+    within(scaled_timeout(10), "cleanup is complete", is_clean)
 
 
 def create(member: Daemon, pool: str, *, running: bool, **fields: Any) -> None:
@@ -231,7 +231,7 @@ def test_command_during_long_operation(member: Daemon, driver: str, name: str, c
         is_stopped = member.get(URL)["status"] == "Stopped"
         if name == "copy-to-member" and command in ("delete", "rename"):
             change_state(member, "stop")  # This aborts the transfer, which releases the container.
-            within(scaled_timeout(20), "the transfer ends", lambda: "running" not in member.get("/1.0/operations"))
+            within(scaled_timeout(20), "the transfer finishes", lambda: "running" not in member.get("/1.0/operations"))
         if command in long.allowed:
             COMMANDS[command](member, operation)
         else:
@@ -472,6 +472,6 @@ def interrupt(member: Daemon, client: subprocess.Popen[str]) -> str:
         return seen[-10:] == [seen[-1]] * 10 and "\nState:\tR" not in seen[-1] and "\nState:\tD" not in seen[-1]
 
     member.get("/1.0/operations")  # Both members answer this after what `lxc` has asked them.
-    within(scaled_timeout(20), "lxc waits", is_idle)
+    within(scaled_timeout(20), "lxc is idle", is_idle)
     client.send_signal(signal.SIGINT)
     return client.communicate(timeout=scaled_timeout(20))[1]

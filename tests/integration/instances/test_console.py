@@ -33,7 +33,7 @@ def attach(cluster: Cluster, container: str) -> Iterator[Callable[[], Client]]:
     yield make
     for client in made:
         client.close()
-    within(5, "the end of all sessions", lambda: not sessions(cluster, "Running"))
+    within(5, "all sessions are closed", lambda: not sessions(cluster, "Running"))
 
 
 def sessions(cluster: Cluster, status: str) -> list[dict[str, object]]:
@@ -52,13 +52,13 @@ def test_console_relays_input_output_and_window_size(
     cluster: Cluster, container: str, attach: Callable[[], Client]
 ) -> None:
     client = attach()
-    within(5, "the size", lambda: run(cluster, container, "stty size </dev/console") == "33 99\n")
+    within(5, "the window size is set", lambda: run(cluster, container, "stty size </dev/console") == "33 99\n")
     run(cluster, container, "echo from inside >/dev/console")
     client.read_until(b"from inside")
     client.type(b"typed words\r")
     assert run(cluster, container, "head -n 1 </dev/console") == "typed words\n"
     client.resize(44, 111)
-    within(5, "the other size", lambda: run(cluster, container, "stty size </dev/console") == "44 111\n")
+    within(5, "the window is resized", lambda: run(cluster, container, "stty size </dev/console") == "44 111\n")
     for key in (b"\x01", b"q"):  # The detach sequence: Ctrl-A, then q.
         time.sleep(0.2)
         client.type(key)
@@ -79,20 +79,24 @@ def test_console_is_exclusive_until_its_client_dies(
         client.read_until(b"once more")
         return True
 
-    within(10, "another session", again)
+    within(10, "a new session opens", again)
 
 
 @pytest.mark.extension("console")
 def test_console_log_can_be_read_and_cleared_and_survives_stop(cluster: Cluster, container: str) -> None:
     url = f"/1.0/containers/{container}/console"
     run(cluster, container, "echo first words >/dev/console")
-    within(5, "the log", lambda: b"first words" in cluster[2].lxc("console", "--show-log", container).stdout)
+    within(
+        5,
+        "the output is in the console log",
+        lambda: b"first words" in cluster[2].lxc("console", "--show-log", container).stdout,
+    )
     cluster[2].delete(url)
     assert b"first words" not in cluster[2].request("GET", url)[2]
     flood = "i=0; while [ $i -lt 40 ]; do head -c 8000 /dev/zero | tr '\\0' x; i=$((i+1)); done"
     run(cluster, container, f"({flood}) >/dev/console")
     run(cluster, container, "echo last words >/dev/console")
-    within(5, "the log", lambda: b"last words" in cluster[2].request("GET", url)[2])
+    within(5, "the output is in the console log", lambda: b"last words" in cluster[2].request("GET", url)[2])
     assert 64 << 10 < len(cluster[2].request("GET", url)[2]) <= 128 << 10
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "stop", "force": True})
     assert b"last words" in cluster[2].request("GET", url)[2]
@@ -108,7 +112,7 @@ def test_console_session_ends_when_container_stops(
 ) -> None:
     client = attach()
     # The banner and the operation both precede the open console. The window size shows that it is open.
-    within(5, "a session", lambda: run(cluster, container, "stty size </dev/console") == "33 99\n")
+    within(5, "the session is open", lambda: run(cluster, container, "stty size </dev/console") == "33 99\n")
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "stop", "force": True})
     assert client.process.wait(10) == 0, client.rest()
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "start"})

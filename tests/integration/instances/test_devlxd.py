@@ -162,7 +162,7 @@ def test_devlxd_responds_after_daemon_restart(make: Make, cluster: Cluster) -> N
     box = make(user_a="1")
     cluster[1].kill()
     cluster[1].start().wait_ready()
-    within(10, "an answer", lambda: box.ask("/1.0/config/user.a") == (200, b"1"))
+    within(10, "devlxd responds", lambda: box.ask("/1.0/config/user.a") == (200, b"1"))
 
 
 @pytest.mark.extension("devlxd_events")

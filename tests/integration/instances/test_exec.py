@@ -135,7 +135,7 @@ def test_command_is_killed_when_client_dies(server: Daemon, container: str, term
         assert process.stdout.readline().strip() == b"ready"
         os.killpg(process.pid, signal.SIGKILL)
     count = ["exec", "-T", container, "--", "sh", "-c", "ps | grep -c '[s]leep 4711'"]
-    within(10, "the command's end", lambda: server.lxc(*count, check=False).stdout == b"0\n")
+    within(10, "the command is killed", lambda: server.lxc(*count, check=False).stdout == b"0\n")
 
 
 def _enter(server: Daemon) -> list[str]:
@@ -266,7 +266,7 @@ def test_removing_certificate_revokes_its_operation_secrets(server: Daemon, cont
 
     command.connect(("0", "1", "2"), talk)
     assert command.wait() == 137
-    within(5, "no image can be sent", lambda: server.get(token)["status"] == "Cancelled")
+    within(5, "the image operation is cancelled", lambda: server.get(token)["status"] == "Cancelled")
     wanted = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "13"}
     with pytest.raises(ApiError, match="not authorized"):
         path = f"{late.url}/websocket?secret={late.secrets['0']}"
@@ -325,7 +325,7 @@ def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     def held() -> int:  # Skip Raft log files, which are opened on first write.
         return sum(not one.readlink().is_relative_to(server.directory) for one in folder.iterdir())
 
-    before = within(5, "its descriptors", held)
+    before = within(5, "the descriptors can be counted", held)
     for _ in range(5):
         server.lxc("exec", "-T", container, "--", "sh", "-c", "echo x; exit 1", check=False)
         server.lxc("exec", "-t", container, "--", "true")
@@ -334,7 +334,7 @@ def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
         refused = server.lxc("exec", terminal, container, "--", "true", check=False)
         assert refused.returncode == 1 and b"has reached limits.processes (1)" in refused.stderr
     server.patch(f"/1.0/containers/{container}", {"config": {"limits.processes": ""}})
-    within(5, "closed descriptors", lambda: held() <= before)
+    within(5, "the descriptors are closed", lambda: held() <= before)
 
 
 def _daemon_pid(server: Daemon) -> int:

@@ -66,7 +66,7 @@ def test_hung_container_is_killed_after_shutdown_timeout(
     hang(server, "hangs")
     assert patience <= shut_down(server, how) < patience + 7
     server.start().wait_ready()
-    within(10, "started again", lambda: server.get("/1.0/containers/hangs/state")["status"] == "Running")
+    within(10, "the container is restarted", lambda: server.get("/1.0/containers/hangs/state")["status"] == "Running")
 
 
 @pytest.mark.extension("container_stop_priority")
@@ -96,7 +96,7 @@ def test_autostart_follows_priority_and_delay(server: Daemon, containers: Any) -
     assert server.process is not None
     server.start().wait_ready()
     names = ("early", "a-late", "as-before", "b-late")
-    within(15, "all started", lambda: all(status(server, name) == "Running" for name in names))
+    within(15, "all containers are running", lambda: all(status(server, name) == "Running" for name in names))
     used = [server.get(f"/1.0/containers/{name}")["last_used_at"] for name in names]
     assert used == sorted(used)
     assert seconds(used[1]) - seconds(used[0]) >= 1
@@ -108,7 +108,7 @@ def test_shutdown_cancels_pending_autostarts(server: Daemon, containers: Any) ->
     containers("second", autostart="true")
     shut_down(server, "PWR")
     server.start().wait_ready_without_quorum()  # Full readiness would wait for all autostarts.
-    within(10, "the first one runs", lambda: status(server, "first") == "Running")
+    within(10, "the first container is running", lambda: status(server, "first") == "Running")
     hang(server, "first")
     shut_down(server, "PWR")
     ended = time.time()
@@ -122,7 +122,7 @@ def test_shutdown_stops_starting_container(server: Daemon, containers: Any) -> N
     server.patch("/1.0/containers/slow", {"config": {"raw.lxc": "lxc.hook.pre-start = /bin/sh -c 'sleep 1'"}})
     server.request("PUT", "/1.0/containers/slow/state", {"action": "start"})
     stopped = server.directory / "devices/slow/stopped"
-    within(10, "it is starting", lambda: not stopped.exists())
+    within(10, "the container is starting", lambda: not stopped.exists())
     shut_down(server, "PWR")
     assert stopped.exists()
     assert status(server.start().wait_ready(), "slow") == "Running"
@@ -135,7 +135,7 @@ def test_failed_autostart_does_not_block_others(server: Daemon, containers: Any)
     rootfs = server.directory / "containers" / "broken" / "rootfs"
     rootfs.rename(rootfs.with_name("away"))
     server.start().wait_ready()
-    within(10, "the other one started", lambda: status(server, "whole") == "Running")
+    within(10, "the other container is running", lambda: status(server, "whole") == "Running")
     assert status(server, "broken") == "Stopped"
 
 

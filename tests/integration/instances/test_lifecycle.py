@@ -54,7 +54,7 @@ def run(server: Daemon, name: str, *command: str) -> int:
 
 def test_launch_list_stop_and_delete(server: Daemon, name: str) -> None:
     server.lxc("launch", "bb", name)
-    within(15, "a lease", lambda: "10.95.0." in server.lxc("list", name).stdout.decode())
+    within(15, "the container has a DHCP lease", lambda: "10.95.0." in server.lxc("list", name).stdout.decode())
     listed = server.lxc("list", name, "--format", "csv", "-c", "ns4").stdout.decode()
     assert listed.startswith(f"{name},RUNNING,10.95.0.")
     assert "Status: RUNNING" in server.lxc("info", name).stdout.decode()
@@ -168,7 +168,9 @@ def test_reboot_and_poweroff_from_inside(server: Daemon, name: str) -> None:
     first = server.get(f"/1.0/containers/{name}/state")["pid"]
     # Without `-n`, busybox syncs all host disks, including one that another test has suspended.
     run(server, name, "reboot", "-n", "-f")
-    within(10, "another init", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, first))
+    within(
+        10, "the container has a new init", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, first)
+    )
     run(server, name, "poweroff", "-n", "-f")
     within(10, "stopped", lambda: server.get(f"/1.0/containers/{name}")["status"] == "Stopped")
     power = server.get(f"/1.0/containers/{name}")["config"]["volatile.last_state.power"]
@@ -286,7 +288,7 @@ def test_container_survives_daemon_restart(server: Daemon, name: str) -> None:
     subprocess.run(["kill", "-9", str(pid)], check=True)
     server.start().wait_ready()
     # Its last recorded state was running, so it is autostarted.
-    within(10, "started again", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, pid))
+    within(10, "the container is restarted", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, pid))
 
 
 def test_container_process_cannot_impersonate_lxc_monitor(server: Daemon, name: str) -> None:
@@ -324,10 +326,12 @@ def test_non_utf8_names_are_tolerated(server: Daemon, name: str) -> None:
     def names() -> list[str]:
         return list(server.get(f"/1.0/containers/{name}/state")["network"])
 
-    within(10, "an odd interface", lambda: "a\ufffdb" in names())
-    within(10, "an odd file", lambda: "a\ufffdb" in server.get(f"/1.0/containers/{name}/files?path=/root"))
+    within(10, "the non-UTF-8 interface is listed", lambda: "a\ufffdb" in names())
+    within(
+        10, "the non-UTF-8 file is listed", lambda: "a\ufffdb" in server.get(f"/1.0/containers/{name}/files?path=/root")
+    )
     assert server.request("GET", f"/1.0/containers/{name}/files?path=/root/link")[2] == b"a\xffb\n"
-    within(10, "an odd command", lambda: any(b"a\xffb" in comm for comm in _commands()))
+    within(10, "the non-UTF-8 command is running", lambda: any(b"a\xffb" in comm for comm in _commands()))
     server.terminate()
     server.start().wait_ready()
     assert server.get(f"/1.0/containers/{name}/state")["pid"] == pid

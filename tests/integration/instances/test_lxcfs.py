@@ -84,9 +84,9 @@ def containers(server: Daemon, fingerprint: str) -> Iterator[Any]:
 @pytest.mark.cgroup("cpuset", "memory")
 def test_container_sees_its_own_memory_cpus_and_uptime(own: Lxcfs, containers: Any, privileged: str) -> None:
     box = containers(**{"security.privileged": privileged, "limits.cpu": "1"})
-    within(10, "it sees its limit", lambda: box.memory() == LIMIT)
+    within(10, "the container sees its limit", lambda: box.memory() == LIMIT)
     box.api.put(f"/1.0/containers/{box.name}/state", {"action": "restart", "force": True})
-    assert box.memory() == LIMIT, "from its start on"
+    assert box.memory() == LIMIT, "the limit must be visible right after the start"
     assert float(box.run("cat /proc/uptime").split()[0]) < 10
     assert box.run("grep -c ^processor /proc/cpuinfo").strip() == "1"
     assert box.run("cat /sys/devices/system/cpu/online").strip() in ("0", "1")
@@ -96,14 +96,14 @@ def test_container_sees_its_own_memory_cpus_and_uptime(own: Lxcfs, containers: A
 def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, containers: Any) -> None:
     """The lxcfs files are bind mounts in the container, which would fail forever after a crash."""
     old = containers()
-    within(10, "it sees its limit", lambda: old.memory() == LIMIT)
+    within(10, "the container sees its limit", lambda: old.memory() == LIMIT)
     said = server.output().count("lxcfs is not responding")
     own.kill()
     new = containers()
     for box in (old, new):
-        within(10, "it sees the host's memory", lambda box=box: box.memory() > LIMIT)
+        within(10, "the container sees the host's memory", lambda box=box: box.memory() > LIMIT)
         box.run("cat /proc/uptime /proc/stat && ls /sys/devices/system/cpu")
     own.start()
     for box in (old, new):
-        within(10, "it sees its limit again", lambda box=box: box.memory() == LIMIT)
+        within(10, "the container sees its limit again", lambda box=box: box.memory() == LIMIT)
     assert server.output().count("lxcfs is not responding") == said + 1

@@ -57,7 +57,7 @@ def held(three: Cluster) -> Iterator[Held]:
     def begin(step: str, path: str, body: object) -> Callable[[], object]:
         (flag := Path(f"{three[2].directory}.{step}")).touch()
         asked = pool.submit(three[2].post, path, body)
-        within(20, f"it has come to {step}", lambda: flag.read_text() or asked.done())
+        within(20, f"the request reaches {step}", lambda: flag.read_text() or asked.done())
 
         def end() -> object:
             flag.unlink(missing_ok=True)
@@ -106,7 +106,7 @@ def test_move_spares_volume_being_renamed_to_same_name(three: Cluster, held: Hel
     end_move = held("receive", "/1.0/containers/comes?target=m2", {"name": "x", "migration": True})
     end_rename = held("snapshot", "/1.0/containers/stays", {"name": "x"})
     end_move()
-    within(20, "the move is settled", lambda: not list(three[2].directory.glob("notes/moves/*")))
+    within(20, "the move is finalized", lambda: not list(three[2].directory.glob("notes/moves/*")))
     end_rename()
     assert sorted(marks(three[1]) + marks(three[2])) == ["comes", "stays"]
 

@@ -55,7 +55,9 @@ def run(server: Daemon, *command: str, check: bool = True) -> subprocess.Complet
 def test_nested_container_runs(server: Daemon, outer: str) -> None:
     start = f"mkdir {INSIDE}; setsid {LXD_NODE} daemon >{INSIDE}.log 2>&1 </dev/null &"
     run(server, "sh", "-c", start)
-    within(20, "a daemon inside", lambda: run(server, str(LXD_NODE), "waitready", check=False).returncode == 0)
+    within(
+        20, "the nested daemon is ready", lambda: run(server, str(LXD_NODE), "waitready", check=False).returncode == 0
+    )
     for words in (
         "storage create default dir",
         "profile device add default root disk path=/ pool=default",

@@ -212,8 +212,8 @@ def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None
     assert server.request("POST", f"/1.0/containers/{large}/snapshots", {"name": "cut"})[0] == 202
     within(10, "copying", lambda: (folder(server, large) / "cut/rootfs").exists())
     restart(server)
-    within(5, "no volume", lambda: not folder(server, large).exists())
-    within(5, "the name is free", lambda: server.post(f"/1.0/containers/{large}/snapshots", {"name": "cut"}))
+    within(5, "the volume is deleted", lambda: not folder(server, large).exists())
+    within(5, "the name is released", lambda: server.post(f"/1.0/containers/{large}/snapshots", {"name": "cut"}))
     server.delete(f"/1.0/containers/{large}/snapshots/cut")
 
 
@@ -223,7 +223,7 @@ def test_interrupted_snapshot_delete_is_completed(server: Daemon, large: str) ->
     restart(server)
     if snapshots(server, large):  # The deletion either completed or never started.
         server.delete(f"/1.0/containers/{large}/snapshots/gone")
-    within(5, "no volume", lambda: not folder(server, large).exists())
+    within(5, "the volume is deleted", lambda: not folder(server, large).exists())
 
 
 def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
@@ -233,9 +233,17 @@ def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
     server.patch(f"/1.0/containers/{large}", {"config": {"user.a": "2"}})
     assert server.request("PUT", f"/1.0/containers/{large}", {"restore": "whole"})[0] == 202
     notes = server.directory / "notes/snapshots"
-    within(10, "a note of it", lambda: any(b"restore" in note.read_bytes() for note in notes.glob("[!.]*")))
+    within(
+        10,
+        "the restore's intent record exists",
+        lambda: any(b"restore" in note.read_bytes() for note in notes.glob("[!.]*")),
+    )
     restart(server)
-    within(scaled_timeout(30), "running again", lambda: server.get(f"/1.0/containers/{large}")["status"] == "Running")
+    within(
+        scaled_timeout(30),
+        "the container is restarted",
+        lambda: server.get(f"/1.0/containers/{large}")["status"] == "Running",
+    )
     assert server.get(f"/1.0/containers/{large}")["config"]["user.a"] == "1"
     assert server.request("GET", f"/1.0/containers/{large}/files?path=/root/mark")[0] == 404
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})

@@ -56,7 +56,7 @@ def _refused_update(server: Daemon, path: str) -> Iterator[None]:
     """Run the block between the commit of an update and its rollback."""
     with ThreadPoolExecutor() as threads:
         answer = threads.submit(server.patch, path, {"config": {"user.refused": "yes"}})
-        within(10, "it is written", lambda: "user.refused" in server.get(path)["config"])
+        within(10, "the update is committed", lambda: "user.refused" in server.get(path)["config"])
         yield
         with pytest.raises(ApiError, match="the host refuses"):
             answer.result()
@@ -79,7 +79,7 @@ def test_rollback_keeps_concurrent_stop_report(refusing: Daemon, image: bytes) -
     init = refusing.get(f"{path}/state")["pid"]
     assert init > 1
     os.kill(init, signal.SIGKILL)
-    within(10, "its report waits", lambda: "failed to record container state" in refusing.output())
+    within(10, "the stop report is queued", lambda: "failed to record container state" in refusing.output())
     with _refused_update(refusing, path):
         pass
     found = refusing.get(path)

@@ -212,7 +212,7 @@ def test_failed_pull_leaves_nothing(pair: tuple[Daemon, Daemon]) -> None:
     source["secrets"] = {"control": secrets["control"]}
     with pytest.raises(ApiError, match="Missing fs secret"):
         other.post("/1.0/containers", wanted)
-    within(5, "nothing is left", lambda: other.get("/1.0/containers") == [])
+    within(5, "the partial copy is deleted", lambda: other.get("/1.0/containers") == [])
     assert not (other.directory / "storage-pools/default/containers/breaks").exists()
     # Unknown secret names are ignored, since each extra websocket could buffer a message.
     source["secrets"] = {"more": "0" * 64, **secrets}

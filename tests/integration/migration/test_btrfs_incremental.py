@@ -57,7 +57,7 @@ class MovingContainer:
         return list((self.cluster[member].mounted / "storage-pools/fast/images").glob(".*"))
 
     def wait_for_empty_cache(self) -> None:
-        within(scaled_timeout(5), "nothing is kept", lambda: not self.cached(2) and not self.cached(3))
+        within(scaled_timeout(5), "the move cache is empty", lambda: not self.cached(2) and not self.cached(3))
 
 
 @pytest.fixture
@@ -149,7 +149,7 @@ def test_move_cache_expires(c1: MovingContainer) -> None:
     c1.move(3)
     os.utime(c1.cached(2)[0], (0, 0))
     c1.lxc("config", "set", "cluster.move_cache_expiry", "48")
-    within(scaled_timeout(5), "the old one has gone", lambda: not c1.cached(2))
+    within(scaled_timeout(5), "the old cache entry has expired", lambda: not c1.cached(2))
     assert c1.cached(3)
     c1.lxc("config", "set", "cluster.move_cache_expiry", "0")
     c1.wait_for_empty_cache()

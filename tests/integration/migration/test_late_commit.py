@@ -30,7 +30,7 @@ def slowed(directory: Path) -> Iterator[Cluster]:
 
 
 def test_move_with_late_first_commit_is_rolled_back(slowed: Cluster) -> None:
-    within(20, "all vote", lambda: len(slowed[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+    within(20, "there are three voters", lambda: len(slowed[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
     leader = slowed.leader()
     others = [member for member in slowed.members if member is not leader]
     leader.post(f"/1.0/containers?target={leader.name}", {"name": "late", "source": {"type": "none"}})
@@ -44,4 +44,4 @@ def test_move_with_late_first_commit_is_rolled_back(slowed: Cluster) -> None:
         for flag in flags:
             flag.unlink()
     leader.post("/1.0/profiles", {"name": "after"})  # This commits all earlier log entries.
-    within(15, "it is not busy", lambda: leader.post("/1.0/containers/late", {"name": "free"}))
+    within(15, "the container can be renamed", lambda: leader.post("/1.0/containers/late", {"name": "free"}))

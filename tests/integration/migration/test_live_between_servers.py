@@ -32,13 +32,13 @@ def test_source_crash_keeps_container_and_deletes_checkpoint(pair: tuple[Daemon,
     leaving = one.directory / "devices/c/leaving/final"
     with ThreadPoolExecutor() as pool:
         moved = pool.submit(partial(one.lxc, "move", "this:c", "other:c", check=False, timeout=400))
-        within(60, "its processes are written", (leaving / "inventory.img").exists)
+        within(60, "the checkpoint is written", (leaving / "inventory.img").exists)
         one.kill()
         one.start().wait_ready()
         assert moved.result().returncode != 0
     counter.wait_until_past(counter.count())
     assert counter.status_and_stateful() == ("Running", False)
-    within(20, "nothing is left of its memory", lambda: not leaving.exists())
+    within(20, "the checkpoint is deleted", lambda: not leaving.exists())
 
 
 def test_container_resumes_on_source_when_restore_fails(pair: tuple[Daemon, Daemon], counter: Counter) -> None:

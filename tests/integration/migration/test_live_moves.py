@@ -76,14 +76,14 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
     assert counter.run(f"ip addr add {ADDRESS}/24 dev eth0 && ip link set eth0 up") == 0
     # The previous test's container had this address with another MAC.
     run(*host_of(cluster[1]).enter, "ip", "neigh", "flush", "to", ADDRESS, check=False)
-    within(10, "it answers from the network", lambda: count_via(cluster[1]) > 0)
+    within(10, "the container is reachable from m1", lambda: count_via(cluster[1]) > 0)
     counter.api.call("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     reached = counter.count()
     cluster[2].lxc("move", "c", "--target", "m2", timeout=400)
     assert where(counter) == ("m2", "Running")
     counter.wait_until_past(reached)
     assert has_missed_nothing(counter)
-    within(10, "it answers from the other member's network", lambda: count_via(cluster[2]) > reached)
+    within(10, "the container is reachable from m2", lambda: count_via(cluster[2]) > reached)
     assert not (cluster[1].directory / "storage-pools/default/containers/c").exists()
     later = counter.count()
     counter.api.call("PUT", counter.url, {"restore": "s", "stateful": True}, timeout=300)
@@ -92,7 +92,7 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
     cluster[2].lxc("move", "c", "--target", "m1", timeout=400)
     assert where(counter) == ("m1", "Running")
     counter.wait_until_past(counter.count())
-    within(10, "it answers where it was at first", lambda: count_via(cluster[1]) > 0)
+    within(10, "the container is reachable from m1 again", lambda: count_via(cluster[1]) > 0)
 
 
 @pytest.mark.parametrize("counter", [{}, ON_BTRFS], ids=["files", "streams"], indirect=True)
@@ -131,17 +131,17 @@ def test_pre_copy_transfers_memory_while_container_runs(cluster: Cluster, counte
 def test_restored_processes_stay_frozen_until_move_commits(cluster: Cluster, counter: Counter) -> None:
     files = cluster[2].directory / "storage-pools/default/containers/c"
     _status, move, _body = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})
-    within(60, "they are restored", (files / "state/restore.log").exists)
+    within(60, "the restore has begun", (files / "state/restore.log").exists)
     cluster[1].signal(SIGSTOP)  # The move cannot commit now.
     try:
-        within(60, "they are there", lambda: not (files / "state").exists())
+        within(60, "the restore has finished", lambda: not (files / "state").exists())
         reached = (files / "rootfs/root/count").read_text()
         time.sleep(2)
         assert (files / "rootfs/root/count").read_text() == reached
     finally:
         cluster[1].signal(SIGCONT)
     cluster[1].get(f"{move['location']}/wait")  # Either outcome is valid.
-    within(60, "it is known where they are", lambda: where(counter)[1] == "Running")
+    within(60, "the status is Running", lambda: where(counter)[1] == "Running")
     counter.wait_until_past(int(reached))
     assert has_missed_nothing(counter)
 
@@ -153,7 +153,7 @@ def test_container_that_stalls_rsync_can_be_force_stopped(
     """Container root can stall rsync forever by replacing a file with a FIFO."""
     counter.api.call("POST", f"{counter.url}/files?path=/root/large", os.urandom(100 << 20))
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
-    within(30, "its files are sent", lambda: suspend_child(cluster[1], lambda one: one.name() == "rsync"))
+    within(30, "rsync is running", lambda: suspend_child(cluster[1], lambda one: one.name() == "rsync"))
     counter.change("stop", force=True)
     assert "force-stopped" in cluster[1].get(f"{move['location']}/wait")["err"]
     assert where(counter) == ("m1", "Stopped")
@@ -168,12 +168,10 @@ def test_container_that_stalls_criu_can_be_force_stopped(cluster: Cluster, count
     """Container root can stall CRIU with an open file on its own FUSE server, until that is killed."""
     init = psutil.Process(counter.api.get(f"{counter.url}/state")["pid"])
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
-    criu = within(
-        30, "its processes are written", lambda: suspend_child(cluster[1], lambda one: "dump" in one.cmdline())
-    )
+    criu = within(30, "criu dump is running", lambda: suspend_child(cluster[1], lambda one: "dump" in one.cmdline()))
     try:
         stop = counter.api.request("PUT", f"{counter.url}/state", {"action": "stop", "force": True})[1]
-        within(20, "they are killed", lambda: not init.is_running() or init.status() == psutil.STATUS_ZOMBIE)
+        within(20, "init is killed", lambda: not init.is_running() or init.status() == psutil.STATUS_ZOMBIE)
     finally:
         criu.resume()
     assert counter.api.get(f"{stop['location']}/wait")["err"] == ""
@@ -198,21 +196,21 @@ def test_move_fails_if_target_restarts_after_file_transfer(cluster: Cluster, cou
     cluster[2].lxc("move", "c", "--target", "m2", timeout=400)
     move = counter.api.request("POST", f"{counter.url}?target=m1", {"name": "c", "migration": True})[1]
     dumped = cluster[2].directory / "storage-pools/default/containers/c/state/dump.log"
-    within(60, "its files are there, and its processes stand still", dumped.exists)
+    within(60, "the checkpoint has begun", dumped.exists)
     daemon = process_of(cluster[2])
     daemon.suspend()
     try:
         cluster[1].kill()
         cluster[1].start()
         curl = (*host_of(cluster[1]).enter, "curl", "-sk", f"https://{cluster[1].address}/1.0")
-        within(30, "others can reach it", lambda: run(*curl, check=False))
+        within(30, "the target is reachable", lambda: run(*curl, check=False))
     finally:
         daemon.resume()
     assert "target member restarted" in cluster[2].get(f"{move['location']}/wait")["err"]
     assert where(counter) == ("m2", "Running")
     counter.wait_until_past(counter.count())
     left = cluster[1].directory / "storage-pools/default/containers/c"
-    within(10, "nothing is left of it there", lambda: not left.exists())
+    within(10, "the target has deleted its copy", lambda: not left.exists())
 
 
 def process_of(member: Daemon) -> psutil.Process:
@@ -236,18 +234,18 @@ def test_client_sees_source_side_transfer_error(cluster: Cluster, counter: Count
 def test_container_resumes_on_source_when_target_hangs(cluster: Cluster, counter: Counter) -> None:
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
     there, here = (cluster[number].directory / "storage-pools/default/containers/c" for number in (2, 1))
-    within(60, "they are restored there", (there / "state/restore.log").exists)
+    within(60, "the restore has begun on the target", (there / "state/restore.log").exists)
     daemon, count = process_of(cluster[2]), here / "rootfs/root/count"
     daemon.suspend()
     try:
         reached = count.read_text()
-        within(20, "they go on here", lambda: count.read_text() != reached)
+        within(20, "the container resumes on the source", lambda: count.read_text() != reached)
     finally:
         daemon.resume()
     assert "Lost contact with target member m2" in cluster[1].get(f"{move['location']}/wait")["err"]
-    within(20, "the other member knows it", lambda: where(counter) == ("m1", "Running"))
+    within(20, "the container is Running on m1", lambda: where(counter) == ("m1", "Running"))
     assert has_missed_nothing(counter)
-    within(30, "nothing is left of it there", lambda: not there.exists())
+    within(30, "the target has deleted its copy", lambda: not there.exists())
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
@@ -256,13 +254,13 @@ def test_container_resumes_after_source_crash_during_checkpoint(cluster: Cluster
     assert status == 202
     pool = "storage-pools/default/containers/c"
     dumped = cluster[1].directory / pool / "state/dump.log"
-    within(60, "their state is written", dumped.exists)
+    within(60, "the checkpoint has begun", dumped.exists)
     cluster[1].kill()
     cluster[1].start().wait_ready()
-    within(30, "it is known where it is", lambda: where(counter) == ("m1", "Running"))
+    within(30, "the container is Running on m1", lambda: where(counter) == ("m1", "Running"))
     counter.wait_until_past(counter.count())
     assert has_missed_nothing(counter)
-    within(30, "nothing is left of it there", lambda: not (cluster[2].directory / pool).exists())
+    within(30, "the target has deleted its copy", lambda: not (cluster[2].directory / pool).exists())
     cluster[2].lxc("move", "c", "--target", "m2", timeout=400)
     assert where(counter) == ("m2", "Running")
     assert has_missed_nothing(counter)
@@ -279,7 +277,7 @@ def test_container_resumes_on_source_when_restore_fails(cluster: Cluster, counte
     assert has_missed_nothing(counter)
     assert counter.run("wget -qO- http://127.0.0.1:7000/count") == 0
     left = cluster[2].directory / "storage-pools/default/containers/c"
-    within(10, "nothing is left of it there", lambda: not left.exists())
+    within(10, "the target has deleted its copy", lambda: not left.exists())
     with pytest.raises(ApiError, match="Container is running. Stop it first"):
         counter.api.post(f"{counter.url}?target=m2", {"name": "c", "migration": True, "live": False})
     with pytest.raises(ApiError, match='source "c" and target "d" name be identical'):

@@ -95,7 +95,7 @@ def test_crash_during_move_leaves_one_complete_container(cluster: Cluster, name:
     arriving = cluster[3].directory / "storage-pools/default/containers" / name / "rootfs"
     status, _, _ = cluster[2].request("POST", f"/1.0/containers/{name}?target=m3", {"name": name, "migration": True})
     assert status == 202
-    within(10, "data arrive", arriving.exists)
+    within(10, "the transfer has begun", arriving.exists)
     cluster[falls].kill()
     cluster[falls].start().wait_ready()
 
@@ -104,8 +104,8 @@ def test_crash_during_move_leaves_one_complete_container(cluster: Cluster, name:
         here, there = (2, 3) if location == "m2" else (3, 2)
         return volumes(cluster[here], name) == [True, True] and volumes(cluster[there], name) == [False, False]
 
-    within(15, "one whole container", is_whole)
-    within(20, "it starts", lambda: cluster[1].put(f"/1.0/containers/{name}/state", {"action": "start"}))
+    within(15, "exactly one complete container exists", is_whole)
+    within(20, "the container starts", lambda: cluster[1].put(f"/1.0/containers/{name}/state", {"action": "start"}))
     assert mark(cluster, name) == "second"
 
 
@@ -140,4 +140,4 @@ def test_writes_acknowledged_during_move_are_kept(cluster: Cluster, name: str, f
     assert acknowledged - set(cluster[1].get(files)) == set()
     assert any(b"it is being moved" in body for _, body in answers.values())
     in_vain = set(cluster[1].get(files)) & (answers.keys() - acknowledged)
-    assert len(in_vain) <= 1, "only the one that was under way: tar fails on what changes while it reads"
+    assert len(in_vain) <= 1, "only the in-flight write may be unacknowledged: tar fails on files that change"

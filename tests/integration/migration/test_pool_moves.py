@@ -127,13 +127,13 @@ def test_crash_during_pool_move_leaves_one_complete_container(pools: Cluster, co
         pools[1].lxc("move", "c1", "--storage", "fast")
     member = pools[2]
     member.request("POST", "/1.0/containers/c1", {"migration": True, "pool": pool})
-    within(10, "data arrive", (member.mounted / f"storage-pools/{pool}/containers/c1/rootfs").exists)
+    within(10, "the transfer has begun", (member.mounted / f"storage-pools/{pool}/containers/c1/rootfs").exists)
     member.kill()
     member.start().wait_ready()
     here = pools[1].get("/1.0/containers/c1")["expanded_devices"]["root"]["pool"]
-    within(15, "one whole container", lambda: _paths_of(member, "c1") == _expected_paths(here, "c1"))
+    within(15, "exactly one complete container exists", lambda: _paths_of(member, "c1") == _expected_paths(here, "c1"))
     assert _read(pools[1], "c1") == "second"
-    within(20, "it starts", lambda: pools[1].put("/1.0/containers/c1/state", {"action": "start"}))
+    within(20, "the container starts", lambda: pools[1].put("/1.0/containers/c1/state", {"action": "start"}))
 
 
 def test_moved_container_survives_power_loss(pools: Cluster, container: str, tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def test_static_lease_belongs_to_running_container(cluster: Cluster, create: Cre
     api.lxc("start", "original")
     for name in ("a-copy", "z-copy"):
         api.lxc("copy", "original", name)
-    within(10, "the copies are known to dnsmasq", (hosts / "z-copy").exists)
+    within(10, "the copies have dnsmasq host entries", (hosts / "z-copy").exists)
     assert [file.name for file in hosts.iterdir() if "10.95.0.9" in file.read_text()] == ["original"]
     assert lease(api, "original") == "10.95.0.9"
     assert 'IP address "10.95.0.9" already defined on another NIC, of original' in start(api, "a-copy")

@@ -57,7 +57,7 @@ def test_network_that_fails_to_start_leaves_nothing(server: Daemon) -> None:
     config = {**QUIET, "ipv4.address": "10.77.0.1/24", "ipv4.dhcp.ranges": "10.77.0.5-here"}
     with pytest.raises(ApiError, match="dnsmasq"):
         server.post(NETWORKS, {"name": "br2", "config": config})
-    within(5, "nothing of it is left", lambda: "br2" not in links(server))
+    within(5, "the bridge is deleted", lambda: "br2" not in links(server))
     assert f"{NETWORKS}/br2" not in server.get(NETWORKS)
 
 
@@ -101,7 +101,7 @@ def test_update_applies_live_and_failed_update_is_rolled_back(server: Daemon) ->
     with pytest.raises(ApiError, match="not a subnet in CIDR notation"):
         server.patch(url, {"config": {"ipv4.routes": "nowhere"}})
     assert server.get(url)["config"]["ipv4.routes"] == "10.79.0.0/16"
-    within(5, "the old route is back", lambda: "10.79.0.0/16" in inside(server, "ip", "route"))
+    within(5, "the old route is restored", lambda: "10.79.0.0/16" in inside(server, "ip", "route"))
     server.put(url, {"config": {"ipv4.address": "10.78.1.1/24"}})
     assert addresses(server, "br3") == {"10.78.1.1/24"}
     assert server.get(url)["description"] == ""
@@ -125,7 +125,7 @@ def test_daemon_restart_keeps_bridge_and_dnsmasq(server: Daemon) -> None:
     server.kill()
     inside(server, "ip", "link", "set", "lxdbr0", "mtu", "1400")
     server.start().wait_ready()
-    within(5, "the mtu is right again", lambda: server.get(f"{NETWORKS}/lxdbr0/state")["mtu"] == 1500)
+    within(5, "the MTU is restored", lambda: server.get(f"{NETWORKS}/lxdbr0/state")["mtu"] == 1500)
     after = inside(server, "ip", "-j", "link", "show", "lxdbr0")
     assert json.loads(after)[0]["ifindex"] == json.loads(before)[0]["ifindex"]
     assert pid_file.read_text() == pid
@@ -139,7 +139,7 @@ def test_containers_get_leases_and_mark_network_in_use(cluster: Cluster, image: 
     body: dict[str, Any] = {"name": "leased", "source": source, "devices": {"eth0": nic}}
     cluster[1].post("/1.0/containers?target=m2", body)
     hosts = cluster[2].directory / "networks/lxdbr0/dnsmasq.hosts"
-    within(5, "its static lease is written", lambda: "10.95.0.77,leased" in (hosts / "leased").read_text())
+    within(5, "the static lease is written", lambda: "10.95.0.77,leased" in (hosts / "leased").read_text())
     for last in range(80, 90):  # Each lease is written before its request returns.
         address = f"10.95.0.{last}"
         cluster[1].patch("/1.0/containers/leased", {"devices": {"eth0": nic | {"ipv4.address": address}}})
@@ -162,8 +162,8 @@ def test_containers_get_leases_and_mark_network_in_use(cluster: Cluster, image: 
         cluster[1].delete(f"{NETWORKS}/lxdbr0")
     cluster[3].put("/1.0/containers/leased/state", {"action": "stop", "force": True})
     cluster[1].delete("/1.0/containers/leased")
-    within(5, "its static lease is gone", lambda: not (hosts / "leased").exists())
-    within(5, "its dynamic one as well", lambda: cluster[2].get(f"{NETWORKS}/lxdbr0/leases") == [])
+    within(5, "the static lease is deleted", lambda: not (hosts / "leased").exists())
+    within(5, "the dynamic lease is released", lambda: cluster[2].get(f"{NETWORKS}/lxdbr0/leases") == [])
     cluster[1].delete(f"/1.0/images/{fingerprint}")
 
 
@@ -249,7 +249,7 @@ def test_network_is_defined_per_member_and_then_created(cluster: Cluster) -> Non
     assert json.loads(inside(cluster[2], "ip", "-j", "link", "show", "ext0"))[0]["master"] == "two"
     inside(cluster[2], "ip", "link", "del", "ext0")
     inside(cluster[2], "ip", "link", "add", "ext0", "type", "veth", "peer", "name", "ext1")
-    within(5, "it is taken in again", lambda: "master two" in inside(cluster[2], "ip", "link", "show", "ext0"))
+    within(5, "ext0 rejoins the bridge", lambda: "master two" in inside(cluster[2], "ip", "link", "show", "ext0"))
     with pytest.raises(ApiError, match="node-specific config key bridge.external_interfaces can't be changed"):
         cluster[1].patch(f"{NETWORKS}/two", {"config": {"bridge.external_interfaces": ""}})
     with pytest.raises(ApiError, match="Only node-specific config keys can be changed with a target"):
@@ -296,7 +296,7 @@ def test_failing_member_is_named_and_keeps_its_interface(cluster: Cluster) -> No
     inside(cluster[3], "ip", "link", "add", "three", "type", "bridge")
     with pytest.raises(ApiError, match="member m3: interface 'three' already exists on this host"):
         cluster[1].post(NETWORKS, {"name": "three", "config": QUIET})
-    within(5, "the others have removed theirs", lambda: "three" not in links(cluster[1]) | links(cluster[2]))
+    within(5, "m1 and m2 delete the bridge", lambda: "three" not in links(cluster[1]) | links(cluster[2]))
     assert "three" in links(cluster[3])
     inside(cluster[3], "ip", "link", "del", "three")
 

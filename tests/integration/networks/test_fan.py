@@ -21,7 +21,7 @@ def fan(cluster: Cluster) -> Iterator[None]:
     for member in cluster.members:
         assert "fan0" not in run(*host_of(member).enter, "ip", "link")
         served = f"--interface=fan0 .*{member.directory}/"
-        assert not run("pgrep", "-f", served, check=False), "its dnsmasq, which forgets leases of late, has ended"
+        assert not run("pgrep", "-f", served, check=False), "the fan's dnsmasq is still running"
 
 
 @pytest.mark.extension("network")
@@ -39,7 +39,7 @@ def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, clu
             shown = cluster[3].get(f"/1.0/containers/{name}/state")["network"]["eth0"]["addresses"]
             return next((str(one["address"]) for one in shown if one["address"].startswith(part)), "")
 
-        found[name] = within(20, f"{name} has an address of its member", address)
+        found[name] = within(20, f"{name} has an address in its member's subnet", address)
     for name, target in (("here", found["beside"]), ("here", found["there"]), ("there", found["here"])):
         cluster[3].lxc("exec", "-T", name, "--", "ping", "-c", "2", "-w", "5", target)
     cluster[3].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", host_of(cluster[3]).address)
@@ -53,7 +53,9 @@ def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) 
         with pytest.raises(ApiError, match=words):
             cluster[1].post(NETWORKS, {"name": "fan1", "config": given})
         within(
-            10, "it has gone", lambda: "fan1" not in [one["name"] for one in cluster[1].get(f"{NETWORKS}?recursion=1")]
+            10,
+            "fan1 is deleted",
+            lambda: "fan1" not in [one["name"] for one in cluster[1].get(f"{NETWORKS}?recursion=1")],
         )
 
     underlay = {"bridge__mode": "fan", "fan__underlay_subnet": "10.94.0.0/24"}

@@ -74,7 +74,7 @@ def test_maas_device_follows_container_changes(cluster: Cluster, known: FakeMaas
     assert known.devices == {"two": ("host-m2", there)}
 
     cluster[1].post(f"{url}?target=m3", {"name": "three", "migration": True})
-    within(5, "it has moved", lambda: known.devices == {"three": ("host-m3", there)})
+    within(5, "the MAAS device has moved", lambda: known.devices == {"three": ("host-m3", there)})
     url = "/1.0/containers/three"
     shown = cluster[1].get(url)
     cluster[1].put(url, {**shown, "devices": {"eth0": first}})
@@ -149,7 +149,7 @@ def test_failed_maas_rollback_is_retried(cluster: Cluster, known: FakeMaas) -> N
         create(cluster[1], "left", "m2", {"eth0": nic(maas_subnet_ipv4="containers")})
     assert list(known.devices) == ["left"] and cluster[1].get("/1.0/containers") == []
     known.fails = set()
-    within(15, "it is gone", lambda: known.devices == {})
+    within(15, "the MAAS device is deleted", lambda: known.devices == {})
 
 
 def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: FakeMaas) -> None:
@@ -157,7 +157,7 @@ def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: 
     cluster[1].post(f"{url}/snapshots", {"name": "s"})
     known.body_override = '[{"more": ' + "[" * 100_000
     cluster[1].put(url, {"restore": "s"})
-    within(10, "it is told", lambda: "failed to update container in MAAS" in cluster[2].output())
+    within(10, "the failure is logged", lambda: "failed to update container in MAAS" in cluster[2].output())
     known.body_override = ""
     cluster[2].delete(url)
 
@@ -169,7 +169,7 @@ def test_snapshot_restore_updates_maas(cluster: Cluster, known: FakeMaas) -> Non
     cluster[1].patch(url, {"devices": {"eth0": nic(maas_subnet_ipv4="backup")}})
     assert known.devices != before
     cluster[1].put(url, {"restore": "s"})
-    within(5, "it is as it was", lambda: known.devices == before)
+    within(5, "the MAAS device is restored", lambda: known.devices == before)
     cluster[1].delete(url)
 
 
@@ -184,12 +184,14 @@ def test_profile_changes_reach_maas(cluster: Cluster, cluster_fingerprint: str, 
     cluster[1].put(f"{url}/state", {"action": "start"})
     eth0 = address(cluster[1], url)
     within(
-        5, "it is known", lambda: known.devices == {"web": ("host-m2", {"eth0": (eth0, {"containers": "10.95.0.129"})})}
+        5,
+        "MAAS has the device",
+        lambda: known.devices == {"web": ("host-m2", {"eth0": (eth0, {"containers": "10.95.0.129"})})},
     )
     cluster[3].put("/1.0/profiles/maas", {"devices": {"eth0": nic(maas_subnet_ipv4="backup")}})
-    within(5, "it is in another", lambda: known.devices["web"][1] == {"eth0": (eth0, {"backup": "10.95.0.65"})})
+    within(5, "the subnet has changed", lambda: known.devices["web"][1] == {"eth0": (eth0, {"backup": "10.95.0.65"})})
     cluster[3].put("/1.0/profiles/maas", {"devices": {}})
-    within(5, "it is in none", lambda: known.devices == {})
+    within(5, "the MAAS device is deleted", lambda: known.devices == {})
     cluster[1].put(f"{url}/state", {"action": "stop", "force": True})
     cluster[1].delete(url)
     cluster[1].delete("/1.0/profiles/maas")

@@ -70,7 +70,7 @@ def ports(box: RunningContainer) -> set[str]:
 def gets_a_lease(box: RunningContainer, interface: str = "eth0") -> str:
     """Wait for a DHCP lease and return the address."""
     line = f"ip -4 -o addr show {interface} | grep -o '10[.]95[0-9.]*' | head -1"
-    return str(within(20, "a lease", lambda: box.run("sh", "-c", line).strip()))
+    return str(within(20, "the container has a DHCP lease", lambda: box.run("sh", "-c", line).strip()))
 
 
 @pytest.mark.extension("network")
@@ -113,13 +113,17 @@ def test_recreated_bridge_reconnects_containers(
     box = make()
     gets_a_lease(box)
     switches[0].vsctl("del-br", "lxdbr0")
-    within(15, "it is mended", lambda: switches[0].vsctl("list-ports", "lxdbr0").split() == list(ports(box)))
+    within(
+        15,
+        "the bridge ports are restored",
+        lambda: switches[0].vsctl("list-ports", "lxdbr0").split() == list(ports(box)),
+    )
     box.run("ip", "neigh", "flush", "dev", "eth0")  # The new bridge has another MAC address.
-    within(15, "it is mended", reaches_the_host)
+    within(15, "the container reaches the host", reaches_the_host)
     for driver, present in (("native", ""), ("openvswitch", "lxdbr0")):
         cluster[2].patch(NETWORK, {"config": {"bridge.driver": driver}})
         assert [switch.vsctl("list-br").strip() for switch in switches] == [present] * 2
-        within(15, f"it is in the bridge of driver {driver}", reaches_the_host)
+        within(15, f"the container reaches the host with driver {driver}", reaches_the_host)
 
 
 def test_tunnels_and_external_interfaces_become_ports(

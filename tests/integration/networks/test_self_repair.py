@@ -17,7 +17,7 @@ def test_killed_dnsmasq_is_restarted(server: Daemon) -> None:
     pid_file = server.directory / "networks/lxdbr0/dnsmasq.pid"
     first = int(pid_file.read_text())
     os.kill(first, signal.SIGKILL)
-    within(5, "another one runs", lambda: int(pid_file.read_text()) != first)
+    within(5, "dnsmasq is restarted", lambda: int(pid_file.read_text()) != first)
     os.kill(int(pid_file.read_text()), 0)
 
 
@@ -33,16 +33,18 @@ def test_deleted_bridge_and_rules_are_restored_with_containers(server: Daemon, f
         server.put("/1.0/containers/joined/state", {"action": "start"})
         before = inside(server, "nft", "list", "ruleset")
         inside(server, "nft", "flush", "ruleset")
-        within(5, "all rules are back", lambda: _sorted(inside(server, "nft", "list", "ruleset")) == _sorted(before))
+        within(
+            5, "the rules are restored", lambda: _sorted(inside(server, "nft", "list", "ruleset")) == _sorted(before)
+        )
         inside(server, "ip", "link", "del", "lxdbr0")
-        within(5, "the bridge is back", lambda: "lxdbr0" in links(server))
-        within(5, "its container has an address", reaches_the_host)
+        within(5, "the bridge is recreated", lambda: "lxdbr0" in links(server))
+        within(5, "the container reaches the host", reaches_the_host)
         for damage in ("its firewall rules were removed", "its bridge was deleted"):
             assert server.output().count(f"damage='{damage}'") == 1
         server.kill()
         inside(server, "ip", "link", "del", "lxdbr0")
         server.start().wait_ready()
-        within(5, "it has an address again, though nobody saw the damage", reaches_the_host)
+        within(5, "the container reaches the host after the daemon restart", reaches_the_host)
     finally:
         server.lxc("delete", "--force", "joined")
 
@@ -56,7 +58,7 @@ def test_blocking_iptables_legacy_policy_is_logged_with_remedy(server: Daemon) -
     server.post(NETWORKS, {"name": "fenced", "config": {"ipv4.address": "10.83.0.1/24", "ipv6.address": "none"}})
     try:
         command = "iptables-legacy -I FORWARD -i fenced -j ACCEPT && iptables-legacy -I FORWARD -o fenced -j ACCEPT"
-        within(5, "the log says what to do", lambda: f"'{command}'" in server.output())
+        within(5, "the remedy is logged", lambda: f"'{command}'" in server.output())
         assert "INPUT -i fenced" not in server.output()
     finally:
         inside(server, "iptables-legacy", "-P", "FORWARD", "ACCEPT")
@@ -70,7 +72,7 @@ def test_accept_rules_are_added_to_new_firewall_and_removed(server: Daemon) -> N
     try:
         within(
             5,
-            "it lets the network through",
+            "the firewall accepts the network's traffic",
             lambda: inside(server, "nft", "list", "table", "ip", "filter").count('"open"') == 2,
         )
         server.delete(f"{NETWORKS}/open")
@@ -88,5 +90,5 @@ def test_repair_of_repeatedly_deleted_bridge_backs_off(server: Daemon) -> None:
             deleted += 1
         time.sleep(0.05)
     assert deleted <= 3
-    within(10, "it is there again", lambda: "fought" in links(server))
+    within(10, "the bridge is recreated", lambda: "fought" in links(server))
     server.delete(f"{NETWORKS}/fought")

@@ -149,7 +149,7 @@ def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
     pool.terminate()  # Usage is checked at startup and then once a minute.
     pool.start().wait_ready()
     words = 'Storage pool "fast" has used 93% of its space: delete'
-    within(10, "the status tells", lambda: words in pool.command("cluster", "status").stdout.decode())
+    within(10, "the status shows the warning", lambda: words in pool.command("cluster", "status").stdout.decode())
     assert words in pool.output()
 
 

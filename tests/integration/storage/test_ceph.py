@@ -131,13 +131,13 @@ def test_container_of_lost_member_can_start_elsewhere(pool: CephCluster) -> None
     write(pool.one, "kept")
     pool.one.post(f"{C1}/exec", {"command": ["sync"]})  # Unsynced writes are lost with the host.
     pool.one.kill()
-    within(30, "the member is missed", lambda: pool.two.get(C1)["status"] != "Running")
+    within(30, "the member is seen as offline", lambda: pool.two.get(C1)["status"] != "Running")
     refused = pool.two.lxc("move", "c1", "--target", "m2", check=False, timeout=600)
     assert IN_USE in refused.stderr.decode()  # The daemon is dead but the container still runs.
     pool.members.switch.cut(1)
     pool.one.clean_up()  # Simulate a power loss.
     try:
-        within(90, "Ceph has missed the host", lambda: move(pool.two, pool.two))
+        within(90, "Ceph times out the lost host", lambda: move(pool.two, pool.two))
     finally:
         pool.members.switch.heal(1)
     assert read(pool.two) == "kept"
@@ -155,13 +155,13 @@ def test_partitioned_member_stops_container_taken_over_and_renamed(pool: CephClu
     launch(pool)
     pool.members.switch.cut(1)
     try:
-        within(90, "the host is missed", lambda: move(pool.two, pool.two, "c2"))
+        within(90, "Ceph times out the partitioned host", lambda: move(pool.two, pool.two, "c2"))
         pool.two.put("/1.0/containers/c2/state", {"action": "start"})
         assert (running_on(pool.one), running_on(pool.two)) == (["c1"], ["c2"])
     finally:
         pool.members.switch.heal(1)
-    within(60, "its own member has ended it", lambda: not running_on(pool.one))
-    within(10, "and has its volume no more", lambda: not (pool.one.directory / "containers/c1").is_symlink())
+    within(60, "the old member stops the container", lambda: not running_on(pool.one))
+    within(10, "the old member releases the volume", lambda: not (pool.one.directory / "containers/c1").is_symlink())
     create(pool.one, "shared", "c1", pool.fingerprint)
 
 

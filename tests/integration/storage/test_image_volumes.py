@@ -54,7 +54,7 @@ def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
     pool.put("/1.0/containers/c7/state", {"action": "start"})
     assert pool.lxc("exec", "c7", "--", "cat", "/etc/hostname").stdout == b"c7\n"
     pool.delete(f"/1.0/images/{large}")
-    within(5, "the volume goes with its image", lambda: _on_host(pool, "ls", "images") == "")
+    within(5, "the image volume is deleted", lambda: _on_host(pool, "ls", "images") == "")
 
 
 def test_half_unpacked_image_is_discarded_after_crash(pool: Daemon, large: str) -> None:
@@ -62,7 +62,7 @@ def test_half_unpacked_image_is_discarded_after_crash(pool: Daemon, large: str) 
     within(10, "unpacking", lambda: _on_host(pool, "ls", f"images/{large}/rootfs"))
     pool.kill()
     pool.start().wait_ready()
-    within(5, "nothing is left of it", lambda: _on_host(pool, "find", ".", "-mindepth", "2") == "")
+    within(5, "the partial image volume is deleted", lambda: _on_host(pool, "find", ".", "-mindepth", "2") == "")
     assert pool.get(VOLUMES) == []
     pool.post("/1.0/containers", _body("c1", large))
     assert _on_host(pool, "stat", "--format=%s", "containers/c1/rootfs/var/padding") == f"{48 << 20}\n"

@@ -51,7 +51,7 @@ def _paused_request(server: Daemon, volume: str, path: str, body: object) -> Ite
     with ThreadPoolExecutor() as threads:
         answer = threads.submit(server.post, path, body)
         try:
-            within(10, "it waits", lambda: f"done with {volume}" in server.output())
+            within(10, "the request is paused", lambda: f"done with {volume}" in server.output())
             yield
         finally:
             flag.unlink()

@@ -78,7 +78,7 @@ def test_non_empty_source_is_neither_used_nor_deleted(server: Daemon, directory:
     (source / "file").write_text("x")
     with pytest.raises(ApiError, match="The provided directory is not empty"):
         server.post(POOLS, {"name": "p2", "driver": "dir", "config": {"source": str(source)}})
-    within(5, "nothing of the pool is left", lambda: server.get(POOLS) == [f"{POOLS}/default"])
+    within(5, "the pool is rolled back", lambda: server.get(POOLS) == [f"{POOLS}/default"])
     assert (source / "file").read_text() == "x"
 
 
@@ -227,7 +227,7 @@ def test_failing_member_is_named_and_pool_is_rolled_back(cluster: Cluster) -> No
     with pytest.raises(ApiError, match="member m2: The provided directory is not empty"):
         cluster[1].post(POOLS, {"name": "three", "driver": "dir"})
     assert f"{POOLS}/three" not in cluster[3].get(POOLS)
-    within(5, "m1 and m3 have removed theirs", lambda: not _on(cluster, "three", 1) and not _on(cluster, "three", 3))
+    within(5, "m1 and m3 remove the pool", lambda: not _on(cluster, "three", 1) and not _on(cluster, "three", 3))
     assert (blocked / "file").read_text() == "x"
     (blocked / "file").unlink()
     cluster[1].post(POOLS, {"name": "three", "driver": "dir"})
@@ -257,9 +257,9 @@ def test_pool_with_orphaned_volume_cannot_be_deleted(cluster: Cluster) -> None:
 def test_offline_member_keeps_orphans_of_deleted_pool(cluster: Cluster) -> None:
     file = _plant(cluster, "keeps")
     cluster[3].kill()
-    within(10, "the others go on", lambda: cluster[1].delete(f"{POOLS}/keeps") or True)
+    within(10, "the pool is deleted without m3", lambda: cluster[1].delete(f"{POOLS}/keeps") or True)
     cluster[3].start().wait_ready()
-    within(10, "m3 says so", lambda: "keeping storage pool data on disk" in cluster[3].output())
+    within(10, "m3 logs that it keeps the data", lambda: "keeping storage pool data on disk" in cluster[3].output())
     assert file.exists()
 
 
@@ -270,33 +270,33 @@ def _on(cluster: Cluster, pool: str, number: int) -> bool:
 def test_offline_member_catches_up_on_pools(cluster: Cluster) -> None:
     cluster[1].post(POOLS, {"name": "old", "driver": "dir"})
     cluster[3].kill()
-    within(10, "m3 is missed", lambda: cluster[1].post(POOLS, {"name": "new", "driver": "dir"}) is None)
+    within(10, "a pool is created without m3", lambda: cluster[1].post(POOLS, {"name": "new", "driver": "dir"}) is None)
     cluster[1].delete(f"{POOLS}/old")
     assert cluster[2].get(f"{POOLS}/new")["status"] == "Created"
     assert f"{POOLS}/old" not in cluster[2].get(POOLS)
     cluster[1].post(POOLS, {"name": "old", "driver": "dir"})
     cluster[3].start().wait_ready()
     within(10, "m3 has the new pool", lambda: _on(cluster, "new", 3))
-    within(10, "all have the second old", lambda: cluster[3].get(f"{POOLS}/old?target=m3")["config"].get("source"))
+    within(10, "m3 has the recreated pool", lambda: cluster[3].get(f"{POOLS}/old?target=m3")["config"].get("source"))
     for name in ("old", "new"):
         cluster[2].delete(f"{POOLS}/{name}")
     assert not _on(cluster, "old", 3) and not _on(cluster, "new", 3)
 
 
 def test_leader_finishes_pool_creation_of_dead_member(cluster: Cluster) -> None:
-    within(10, "all three vote", lambda: _voters(cluster) == 3)
+    within(10, "there are three voters", lambda: _voters(cluster) == 3)
     cluster[3].signal(signal.SIGSTOP)
     asked = threading.Thread(target=_ask_in_vain, args=(cluster[2],))
     asked.start()
-    within(5, "the pool is begun", lambda: _on(cluster, "begun", 1))
+    within(5, "pool creation has begun", lambda: _on(cluster, "begun", 1))
     cluster[2].kill()
     cluster[3].signal(signal.SIGCONT)
     asked.join()
-    within(10, "there is a leader again", lambda: cluster[1].get(POOLS))
+    within(10, "a new leader is elected", lambda: cluster[1].get(POOLS))
     assert cluster[1].get(f"{POOLS}/begun")["status"] == "Pending"
-    within(45, "the leader's member has ended it", lambda: cluster[1].get(f"{POOLS}/begun")["status"] == "Created")
+    within(45, "the leader completes the pool", lambda: cluster[1].get(f"{POOLS}/begun")["status"] == "Created")
     cluster[2].start().wait_ready()
-    within(10, "m2 has it", lambda: _on(cluster, "begun", 2))
+    within(10, "m2 has the pool", lambda: _on(cluster, "begun", 2))
     cluster[1].delete(f"{POOLS}/begun")
 
 

@@ -176,7 +176,7 @@ def test_snapshots_expire(pool: Pool) -> None:
     pool.do("snapshot", "v", "second")
     pool.api.patch(f"{url}/older", {"expires_at": "2006-01-02T15:04:05Z", **long})
     left = [f"{url}/{name}" for name in ("newer", "week", "ever")]
-    within(scaled_timeout(75), "two have expired", lambda: pool.api.get(url) == left)
+    within(scaled_timeout(75), "two snapshots have expired", lambda: pool.api.get(url) == left)
 
 
 @pytest.mark.extension("storage_volume_state")
@@ -238,7 +238,7 @@ def test_refresh_replaces_snapshot_with_reused_name(pool: Pool, member: int) -> 
     folder = pool.path("w", member).parent.with_name("custom-snapshots")
     pool.do("delete", "v/older")
     pool.set_state("again")
-    within(2, "dates differ", lambda: int(time.time()) > second)
+    within(2, "the clock reaches the next second", lambda: int(time.time()) > second)
     pool.do("snapshot", "v", "older")
     before = set(folder.iterdir())
     pool.copy("v", "fast/w", "--refresh", member=member)
@@ -320,7 +320,7 @@ def test_quota_applies_while_volume_is_received(pool: Pool) -> None:
     pool.do("set", "v", "size", "12MiB")
     with pytest.raises(AssertionError, match="Error transferring storage volume"):
         pool.copy("v", "fast/w", "--volume-only", member=3)
-    within(10, "nothing is left", lambda: not pool.path("w", 3).exists())
+    within(10, "the partial copy is deleted", lambda: not pool.path("w", 3).exists())
     pool.do("set", "v", "size", "80MiB")
     pool.copy("v", "fast/x", "--volume-only", member=3)
 

@@ -71,7 +71,7 @@ async def test_stop_on_full_disk_overrides_unreported_start(tmp_path: Path, nurs
     reports.resume([])
     assert reports.expand_with_pending("gone").status.volatile["volatile.last_state.power"] == "STOPPED"
     await within(5, lambda: reports.pending_report("gone") is None)
-    assert not paths.is_autostart_blocked, "the documents say it now"
+    assert not paths.is_autostart_blocked, "the stop is in the database, so the flag must be cleared"
 
 
 def test_queued_report_has_bounded_size() -> None:

@@ -307,7 +307,9 @@ def test_common_schema_version_follows_latest_member_starts(clustered: FakeDatab
         clustered.transact(lambda draft: member_db.record_start(draft, 1, OWN, "0.2.0"))
         assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION + 1
         clustered.transact(lambda draft: member_db.accept(draft, joiner()))
-        assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION, "a joining member counts"
+        assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION, (
+            "a joining member must be counted"
+        )
         clustered.transact(lambda draft: member_db.record_start(draft, 2, OWN, "0.2.0"))
     assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION + 1
     clustered.transact(_start_of_a_program_that_reports_no_level)
@@ -327,7 +329,7 @@ def test_joiner_with_old_schema_version_is_rejected(clustered: FakeDatabase) -> 
         newer.setattr("lxdnode.node.members.db.SCHEMA_VERSION", SCHEMA_VERSION + 1)
         clustered.transact(lambda draft: member_db.record_start(draft, 1, OWN, "0.2.0"))
     assert clustered.transact(lambda draft: member_db.accept(draft, joiner())).number == 2, (
-        "the level is not raised yet"
+        "the schema version has not been raised yet"
     )
     clustered.transact(lambda draft: member_db.remove(draft, clustered.view.get(MEMBERS, "2") or joiner()))
     clustered.transact(schema_version.raise_schema_version)

@@ -69,7 +69,7 @@ def _an_entry_of_an_older_term(off: Collection[str] = ()) -> None:
         world.start(number)
     world.heal()
     assert world.run(5, lambda: c.running.core.has_committed_in_term)
-    assert not answered, "the client was told that it is committed"
+    assert not answered, "the entry was reported as committed"
     world.settle()
 
 
@@ -79,9 +79,9 @@ def _an_entry_that_the_leader_has_not_on_its_disk(off: Collection[str] = ()) -> 
     lone.worker.held = True
     lone.propose()
     lone.acknowledge(2, lone.driver.journal.last)
-    assert not lone.results, "one of three disks has it"
+    assert not lone.results, "committed with the entry on only one of three disks"
     lone.acknowledge(3, lone.driver.journal.last)
-    assert lone.results, "two of three disks have it"
+    assert lone.results, "not committed with the entry on two of three disks"
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_uncommitted_entries_are_bounded(size: int, most: int) -> None:
     assert lone.driver.journal.last - lone.driver.core.commit == most
     for _ in range(most):
         lone.acknowledge(2, lone.driver.journal.last)
-    assert lone.results, "what waited came into the log once there was room"
+    assert lone.results, "queued proposals must be appended once the log has space"
 
 
 def test_new_sole_voter_restarts_on_full_disk_with_acknowledged_writes() -> None:

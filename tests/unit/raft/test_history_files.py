@@ -26,7 +26,7 @@ def _put(name: str, value: bytes = b"value") -> Put:
 def _recorded_puts(lone: ScriptedMember) -> list[tuple[str, bytes, bytes | None]]:
     """Return (name, value, previous value) for each put in the history, in order."""
     chunks = [chunk for chunks in history_files.read_oldest_first(lone.disk, 2) for chunk in chunks]
-    assert [one.after for one in chunks[1:]] == [one.index for one in chunks[:-1]], "there is a gap"
+    assert [one.after for one in chunks[1:]] == [one.index for one in chunks[:-1]], "the history has a gap"
     found = []
     for one in (one for chunk in chunks for one in chunk.entries):
         for change, before in one.transactions():

@@ -248,7 +248,7 @@ async def test_member_removed_while_offline_is_notified_on_connect(cluster: Clus
             nursery.start_soon(log.notify_removed, ours, 2)
             nursery.start_soon(removed.serve, theirs, 1)
             assert await removed.wait_until(lambda: removed.is_removed)
-    assert not log.status().connected, "nothing that it says is heard"
+    assert not log.status().connected, "the removed member is still connected"
 
 
 @pytest.mark.slow

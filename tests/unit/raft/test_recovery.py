@@ -140,7 +140,7 @@ async def test_recovery_succeeds_without_space_for_full_history(
     monkeypatch.setattr(Directory, "append", limited)
     log = await _is_renewed(tmp_path, nursery)
     assert [after for after, _until in await log.history.gaps()] == [history_files.FIRST_LOG_INDEX], (
-        "the oldest part is left out"
+        "only the oldest history must be missing"
     )
 
 

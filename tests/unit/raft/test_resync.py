@@ -34,7 +34,9 @@ def test_follower_resyncs_lost_store_and_votes_again() -> None:
     world, leader, one, _ = _idle_cluster()
     MembershipChurn(world)
     _lose(world, one)
-    assert world.run(5, lambda: one in world.members[leader].running.journal.members.learners), "it is demoted"
+    assert world.run(5, lambda: one in world.members[leader].running.journal.members.learners), (
+        "the member was not demoted"
+    )
     assert world.run(10, lambda: world.members[leader].running.journal.members.voters == (1, 2, 3))
     world.settle()
     assert world.resyncs == 1
@@ -131,7 +133,7 @@ def _replaced_and_forgotten(off: tuple[str, ...] = ()) -> None:
     away, forgetful = (number for number in (1, 2, 3) if number != leader.number)
     MembershipChurn(world)
     world.kill(away)
-    assert world.run(20, lambda: 4 in leader.running.journal.members.voters), "the spare votes"
+    assert world.run(20, lambda: 4 in leader.running.journal.members.voters), "the learner was not promoted"
     for _ in range(80):
         world.commit(leader.number, increment_counter(leader.running.state, leader.number, "while it is away"))
     _lose(world, forgetful)
@@ -184,7 +186,7 @@ def test_unreadable_leader_snapshot_is_rewritten() -> None:
     life = leader.life
     world.start(late)
     assert world.run(20, lambda: world.members[late].running.state.index == leader.running.state.index)
-    assert leader.life == life, "it was started anew"
+    assert leader.life == life, "the leader was restarted"
     world.settle()
 
 

@@ -56,7 +56,7 @@ def stale_term_responses_are_ignored(off: Collection[str]) -> None:
     lone = ScriptedMember(off=off)
     lone.elect()
     lone.acknowledge(2, lone.driver.journal.last, term=lone.driver.core.term - 1)
-    assert not lone.driver.core.has_committed_in_term, "committed by an answer of an older term"
+    assert not lone.driver.core.has_committed_in_term, "committed by a response from an older term"
 
 
 @needs("adopt_newer_term")
@@ -76,7 +76,7 @@ def repeated_append_truncates_nothing(off: Collection[str]) -> None:
     _follow(lone, 2, 3, 10)
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 11
     lone.append(2, 2, [entry(index, 3) for index in range(3, 6)], term=3)
-    assert lone.driver.journal.last == 10, "entries were acknowledged and are gone"
+    assert lone.driver.journal.last == 10, "acknowledged entries were truncated"
 
 
 @needs("keep_matching_entries")
@@ -230,7 +230,7 @@ def ack_beyond_leader_log_is_ignored(off: Collection[str]) -> None:
     lone.lead()
     lone.acknowledge(2, 50)
     lone.propose()
-    assert not lone.results, "committed by an answer that came before the entry"
+    assert not lone.results, "committed by a response that preceded the entry"
 
 
 @needs("keep_next_index_on_ack")
@@ -330,7 +330,7 @@ def paused_member_does_not_suspect_peers() -> None:
     lone = ScriptedMember()
     lone.lead()
     lone.step(3.0)
-    assert lone.driver.core.is_leader, "the answers of the others lie unread in the sockets"
+    assert lone.driver.core.is_leader, "the leader stepped down before reading pending responses"
 
 
 @breaks_without(ReadBarriers, "_is_confirmed", lambda reads, round_: True)
@@ -376,7 +376,7 @@ def members_change_one_at_a_time() -> None:
     lone.lead()
     for number in (4, 5):
         lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(number, voter=True),)))
-    assert lone.driver.journal.members.voters == (1, 2, 3, 4), "the second waits for the first"
+    assert lone.driver.journal.members.voters == (1, 2, 3, 4), "the second change must wait for the first"
     lone.acknowledge_all()
     lone.acknowledge_all()
     assert lone.driver.journal.members.voters == (1, 2, 3, 4, 5)

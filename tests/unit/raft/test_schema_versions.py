@@ -21,7 +21,7 @@ def test_entry_of_newer_version_is_stored_but_not_applied() -> None:
     assert lone.driver.state.index == 2
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 5
     lone.wait(5)
-    assert not lone.sent("prevote"), "it could not serve as leader"
+    assert not lone.sent("prevote"), "an outdated member must not start an election"
 
 
 def test_outdated_leader_steps_down() -> None:
@@ -51,7 +51,9 @@ def test_version_is_raised_in_separate_entry(monkeypatch: pytest.MonkeyPatch) ->
     for _ in range(2):
         lone.acknowledge_all()
     levels = [required_schema_version(command) for command, *_ in lone.driver.journal.entries(last, last + 1)]
-    assert levels == [SCHEMA_VERSION, SCHEMA_VERSION + 1], "it waits until what is before it is applied"
+    assert levels == [SCHEMA_VERSION, SCHEMA_VERSION + 1], (
+        "the version must be raised after earlier entries are applied"
+    )
 
 
 def test_conflicting_version_raise_halts_no_member(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,8 +37,8 @@ def _lagging_voter_returns(off: Collection[str] = ()) -> tuple[Simulation, Membe
 def _it_is_sent_while_the_leader_leads(off: Collection[str] = ()) -> None:
     world, leader, late = _lagging_voter_returns(off)
     began, term = world.now, leader.running.core.term
-    assert world.run(30, lambda: bool(world.installed[late.number])), "it never gets its snapshot"
-    assert world.now - began > 2, "this tells nothing: it was faster than an election"
+    assert world.run(30, lambda: bool(world.installed[late.number])), "the snapshot was never installed"
+    assert world.now - began > 2, "inconclusive: the transfer was faster than an election"
     assert (leader.running.core.is_leader, leader.running.core.term) == (True, term)
     world.commit(leader.number, increment_counter(leader.running.state, leader.number, "together"))
     world.settle()
@@ -52,7 +52,7 @@ def _it_goes_on_where_it_was(off: Collection[str] = ()) -> None:
         world.after(1.0, cut)
 
     world.after(1.0, cut)
-    assert world.run(30, lambda: bool(world.installed[late.number])), "it begins anew with every link"
+    assert world.run(30, lambda: bool(world.installed[late.number])), "the transfer restarts on every reconnect"
 
 
 def _it_needs_no_other_though_newer_ones_are_written(off: Collection[str] = ()) -> None:
@@ -61,10 +61,10 @@ def _it_needs_no_other_though_newer_ones_are_written(off: Collection[str] = ()) 
         world.start(number)
     while not late.running.journal.base > 10:
         world.commit(leader.number, increment_counter(leader.running.state, leader.number, "busy"))
-        assert world.now < 1060, "it never gets its snapshot"
+        assert world.now < 1060, "the snapshot was never installed"
     assert leader.running.snapshots.index > late.running.journal.base
     assert world.run(10, lambda: late.running.state.index == leader.running.state.index)
-    assert len(world.installed[late.number]) == 1, "it was sent another one"
+    assert len(world.installed[late.number]) == 1, "a second snapshot was sent"
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def _back_with_little_room(
 
 def test_history_is_pruned_to_make_space_for_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     world, late, _left = _back_with_little_room(monkeypatch, 600)
-    assert world.run(60, lambda: bool(world.installed[late.number])), "it never gets its snapshot"
+    assert world.run(60, lambda: bool(world.installed[late.number])), "the snapshot was never installed"
     world.commit(late.number, increment_counter(late.running.state, late.number, "together"))
 
 
@@ -134,7 +134,9 @@ def test_partial_snapshot_is_removed_on_full_disk(monkeypatch: pytest.MonkeyPatc
 def test_disk_is_reported_full_until_snapshot_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     world, late, _left = _back_with_little_room(monkeypatch, 0)
     assert world.run(10, lambda: Status.from_node(late.running).disk_full)
-    assert not world.run(10, lambda: not Status.from_node(late.running).disk_full), "also while it is sent again"
+    assert not world.run(10, lambda: not Status.from_node(late.running).disk_full), (
+        "disk_full was cleared during a resend"
+    )
     monkeypatch.undo()
     assert world.run(10, lambda: bool(world.installed[late.number]))
     assert not Status.from_node(late.running).disk_full

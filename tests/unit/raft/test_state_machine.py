@@ -144,7 +144,7 @@ def test_empty_groups_are_dropped_after_dedup_window() -> None:
     assert apply(state, RESULTS_KEPT, []).state.group_revision("t", "g") == 2
     swept = apply(state, 2 * RESULTS_KEPT, []).state
     assert swept.group_revision("t", "g") == 0
-    assert swept.digest() == State(index=swept.index).digest(), "a snapshot knows no empty table"
+    assert swept.digest() == State(index=swept.index).digest(), "empty tables must not affect the digest"
 
 
 def test_only_committed_transaction_raises_schema_version() -> None:

@@ -101,7 +101,7 @@ def test_write_on_full_disk_is_retried_without_loss() -> None:
     lone.disk.append = fail  # type: ignore[method-assign]
     lone.propose()
     assert lone.driver.disk_full
-    assert lone.results == [Full()], "it was proposed: its outcome is not known, and nobody waits for room"
+    assert lone.results == [Full()], "a proposed entry must fail with Full instead of waiting for space"
     lone.disk.append = append  # type: ignore[method-assign]
     lone.wait(1.5)
     assert lone.results
@@ -121,7 +121,7 @@ def test_forwarded_proposals_are_dropped_while_sole_voter_is_full() -> None:
     lone.disk.full = False
     lone.wait(1.5)
     assert not lone.driver.disk_full
-    assert lone.driver.state.get("t", "", "forwarded") is None, "who forwarded it may have given up long ago"
+    assert lone.driver.state.get("t", "", "forwarded") is None, "a stale forwarded proposal was applied"
     lone.receive(2, "propose", transactions=[forwarded])
     lone.wait(0.1)
     assert lone.driver.state.get("t", "", "forwarded") is not None
@@ -189,7 +189,7 @@ def test_crash_between_snapshot_and_log_reset_loses_nothing(off: tuple[str, ...]
     lone.disk.publish("snapshot.part", snapshot_file.name_of(50))
     lone.lose_power()
     aligned = (lone.driver.journal.base, lone.driver.journal.last) == (50, 50)
-    assert aligned == (not off), "without alignment the log ends before the state"
+    assert aligned == (not off), "without alignment, the log must end before the applied index"
     if aligned:
         lone.append(2, 50, [entry(51, 3)], term=3, commit_index=51)
         lone.lose_power()
@@ -227,7 +227,7 @@ def _writes_again_what_a_killed_process_wrote(off: tuple[str, ...] = ()) -> bool
     lone = ScriptedMember(off=off)
     lone.append(2, 2, [entry(3, 3)], term=3)
     lone.kill_during_write(lambda: lone.append(2, 3, [entry(4, 3)], term=3), operations=1)
-    assert lone.driver.journal.last == 4, "it was read from the page cache"
+    assert lone.driver.journal.last == 4, "the entry must be read from the page cache"
     lone.append(2, 4, [], term=3)
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 5
     lone.lose_power()
@@ -284,7 +284,7 @@ def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
     lone.propose()
     lone.disk.append = append  # type: ignore[method-assign]
     lone.wait(1.5)
-    assert lone.driver.disk_full, "nothing may follow the torn end"
+    assert lone.driver.disk_full, "nothing may be appended after a torn write"
     lone.start()  # Startup writes nothing that needs free space.
     lone.disk.truncate = truncate  # type: ignore[method-assign]
     lone.wait(1.5)
