@@ -5,7 +5,7 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from functools import cache
 from pathlib import Path
@@ -62,6 +62,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: rank(item.path))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    """Restore the reason of a skip in a trio test or fixture, which pytest-trio replaces with a skip without one."""
+    try:
+        yield
+    except pytest.skip.Exception as skip:
+        cause = skip.__context__
+        while isinstance(cause, BaseExceptionGroup):
+            cause = cause.exceptions[0]
+        if not skip.msg and isinstance(cause, pytest.skip.Exception):
+            raise cause from None
+        raise
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

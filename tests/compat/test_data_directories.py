@@ -33,7 +33,7 @@ def tables() -> dict[str, Table[Any]]:
     """Return every database table that the daemon declares."""
     found: dict[str, Table[Any]] = {}
     for module in pkgutil.walk_packages(lxdnode.node.__path__, "lxdnode.node."):
-        if module.name.endswith((".records", ".documents")):
+        if module.name.endswith((".records", ".tables")):
             values = vars(importlib.import_module(module.name)).values()
             found |= {value.name: value for value in values if isinstance(value, Table)}
     return found

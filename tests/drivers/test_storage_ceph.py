@@ -293,7 +293,7 @@ async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) 
 async def test_error_names_unreachable_cluster(ceph: Ceph, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "away.conf").write_text(ceph.settings.replace("mon host = 127.0.0.1", "mon host = 127.0.0.2"))
     monkeypatch.setenv("CEPH_CONF", str(tmp_path / "away.conf"))
-    with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" answers'):
+    with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" responds'):
         await RbdImages(ACCESS).names()
-    with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" answers'):
+    with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" responds'):
         await ACCESS.ceph("osd", "pool", "ls")

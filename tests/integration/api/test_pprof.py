@@ -55,7 +55,7 @@ def test_cpu_profile_shows_busy_handler(debugged: Daemon, tmp_path: Path) -> Non
 def test_heap_task_mutex_and_lag_pages(debugged: Daemon) -> None:
     assert b"inuse_space" in gzip.decompress(fetch(debugged, "heap?seconds=0.5")[1])
     status, tasks = fetch(debugged, "goroutine")
-    assert status == 200 and b"Log._loop" in tasks
+    assert status == 200 and b"RaftNode._loop" in tasks
     assert fetch(debugged, "mutex")[0] == 200
     assert b"ms" in fetch(debugged, "lateness")[1]
     assert fetch(debugged, "profile?seconds=x")[0] == 400
