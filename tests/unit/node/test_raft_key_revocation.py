@@ -57,7 +57,7 @@ async def test_outgoing_connection_breaks_after_key_change(tmp_path: Path) -> No
         async with await daemon._dial(2) as stream:
             assert await stream.receive_some(1) == b"r"
             await _take_another_key(site)
-            with pytest.raises(trio.BrokenResourceError, match="key"):
+            with pytest.raises(trio.BrokenResourceError, match="certificate was replaced or revoked"):
                 await stream.receive_some()
 
 
