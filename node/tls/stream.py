@@ -76,7 +76,7 @@ class RecordLimitedStream(trio.abc.Stream):
 
 
 class TLSStream(trio.abc.HalfCloseableStream):
-    """Server side of a TLS connection over a socket, or the client side if `dialled` is set.
+    """Server side of a TLS connection over a socket, or the client side if `is_client` is set.
 
     All TLS errors are raised as trio.BrokenResourceError.
     """
