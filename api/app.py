@@ -37,10 +37,14 @@ _CORS = (
 
 
 class _ForwardingConnection(HTTPConnection):
-    """ASGI handler that replaces a `Forward` response with the response of the member that it names."""
+    """ASGI handler that proxies a request to another cluster member when its route returns `Forward`."""
 
     async def respond(self, request: Request, send: Any) -> Any:
-        """Dispatch a request, and do so again after a read barrier if the other member does not own the object."""
+        """Dispatch a request, forwarding it to another cluster member if the route returns `Forward`.
+
+        If that member no longer owns the object, wait for the local database to catch up and dispatch the request
+        again.
+        """
         app = cast(App, self.app)
         response = await app.handle_request(request)
         for last in (False, True):
@@ -57,7 +61,10 @@ class _ForwardingConnection(HTTPConnection):
         return response
 
     async def _relay(self, app: "App", response: Forward, send: Any, last: bool) -> bool:
-        """Relay a request, and return False if it must be dispatched again. Only a GET ends when its client leaves."""
+        """Proxy a request to another cluster member. Return False if it must be dispatched again locally.
+
+        A GET is cancelled when its client disconnects. Other methods run to completion.
+        """
         request, scope = response.request, cast(dict[str, Any], self.scope)
         relaying = partial(relay, app.links, response, scope, send, last)
         if request.method != "GET":
@@ -208,7 +215,10 @@ async def _add_cors_headers(response: Response) -> Response:
 
 
 async def _mark_stale(response: Response) -> Response:
-    """Mark a response as stale if its read barrier timed out, unless Raft has validated it as a successful write."""
+    """Mark a response as possibly stale if the local database could not be confirmed as up to date.
+
+    Successful writes are not marked, because Raft has validated them.
+    """
     request: ApiRequest | None = _scope().get(SCOPE_KEY)
     if request is None or request.stale is None or (request.method != "GET" and response.status_code < 400):
         return response
@@ -248,7 +258,10 @@ async def _forward_to_owner(error: OnOtherMember) -> Response:
 
 
 async def _handle_unsupported_method(_error: MethodNotAllowed) -> Response:
-    """Respond as LXD does: trust is checked first, and a standard method that the path lacks gives 501."""
+    """Return LXD's error response for an HTTP method that the requested path does not support.
+
+    An untrusted client gets 403. Otherwise a standard method gives 501, and an unknown method 404.
+    """
     request: ApiRequest = _scope()[SCOPE_KEY]
     if not request.caller.trusted:
         return responses.error(403, "not authorized")

@@ -194,7 +194,10 @@ class UntrustedConnections:
 
     @contextmanager
     def track(self, host: str) -> Iterator[trio.CancelScope]:
-        """Count a connection from `host` while the block runs. The block is cancelled if the connection is evicted."""
+        """Count a connection from `host` toward the untrusted connection limit while the block runs.
+
+        The block is cancelled if the connection is evicted to stay within the limit.
+        """
         with trio.CancelScope() as scope:
             self._hosts[scope] = address_prefix(host)
             if len(self._hosts) > (MAX_HANDSHAKE_QUEUE if self._are_waiting else MAX_UNTRUSTED_CONNECTIONS):

@@ -112,9 +112,10 @@ class _Connection:
     async def run(
         self, slots: trio.CapacityLimiter, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Wait for a connection slot, report started, and serve requests until the client disconnects.
+        """Serve devlxd requests on this connection until the client disconnects.
 
-        Errors are logged and never propagate to the daemon.
+        The task is reported as started once it has acquired one of the container's connection `slots`. Errors are
+        logged and never propagate to the daemon.
         """
         with closing(self._stream):
             async with slots:

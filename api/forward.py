@@ -52,7 +52,7 @@ def forward(request: ApiRequest, member: int) -> Response:
 
 
 class OnOtherMember(Exception):
-    """Raised during a lookup to forward the request to the member that owns the object, like `forward`."""
+    """Raised during a lookup to forward the request to the cluster member that owns the object."""
 
     def __init__(self, member: int) -> None:
         super().__init__(f"the object is on member {member}")

@@ -27,7 +27,7 @@ _Key = tuple[int, ...]
 
 @dataclass(frozen=True)
 class LiveState:
-    """Runtime state that this member knows but that is not in the database.
+    """Member availability and container power states that this member knows but the database does not.
 
     Attributes:
         members: IDs of the members that are responding.

@@ -28,7 +28,10 @@ class ConnectionBroken(Exception):
 
 
 class MemberConnection:
-    """One HTTP request to a member. If `reused` is set, the member may have just closed the connection."""
+    """HTTP connection to another cluster member, used for one forwarded request.
+
+    `reused` means that it came from the pool of idle connections, so the member may have just closed it.
+    """
 
     def __init__(self, stream: trio.abc.Stream, name: str, reused: bool) -> None:
         self.stream = stream
@@ -107,7 +110,11 @@ class ConnectionPool:
                 await trio.aclose_forcefully(link.stream)
 
     async def _dial(self, number: int, caller: Caller) -> trio.abc.Stream:
-        """Connect to a member. Untrusted callers need a concurrency slot, so their handshakes cannot overload it."""
+        """Open a new connection to the cluster member with ID `number`.
+
+        An untrusted caller must first acquire a concurrency slot, so that its TLS handshakes cannot overload that
+        member.
+        """
         if caller.trusted:
             return await self._node.peers.connect(number)
         async with self._slots.acquire(caller):

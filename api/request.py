@@ -113,7 +113,7 @@ class Body:
             return await self._receive()
 
     def keep(self, data: bytes) -> None:
-        """Buffer a body that was fully streamed, so that it can be read again or forwarded."""
+        """Store `data` as the buffered request body after streaming, so it can be read again or forwarded."""
         self._buffered, self.started = data, False
 
     async def read(self, limit: int) -> bytes:
@@ -429,9 +429,9 @@ class ApiRequest:
         )
 
     async def view(self) -> View:
-        """Return a linearizable database snapshot.
+        """Return a read-only database snapshot that includes every change committed before this call.
 
-        If the read barrier times out, the local snapshot is returned and the response is marked as stale.
+        If the leader does not confirm that in time, the local snapshot is returned and the response is marked as stale.
         """
         self.stale = await self.node.store.barrier()
         return self.node.store.view()

@@ -120,7 +120,10 @@ def login(code: int, body: bytes, headers: Mapping[str, str]) -> Response:
 
 
 def mark_stale(response: Response, index: int) -> Response:
-    """Mark a response, by a header and a `stale` field, as based on the unconfirmed state at log index `index`."""
+    """Flag a response as possibly out of date, with an X-LXD-Node-Stale header and a `stale` JSON field.
+
+    Both contain `index`, the Raft log index of the local state that was read without confirmation from the leader.
+    """
     response.headers["X-LXD-Node-Stale"] = str(index)
     body = response.response
     if isinstance(body, DataBody) and response.content_type == JSON and body.data.endswith(b"}"):

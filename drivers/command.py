@@ -190,7 +190,10 @@ def _error_message(stderr: bytes | None) -> str:
 
 
 def with_owner_marker(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return `environment` plus the marker that lets the next daemon kill the command as an orphan."""
+    """Return a copy of `environment` with a variable that identifies this daemon process.
+
+    If the daemon dies, its successor uses the variable to find and kill leftover commands.
+    """
     return {**environment, _OWNER_VARIABLE: _owner_marker()}
 
 

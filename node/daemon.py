@@ -240,9 +240,10 @@ class _Daemon:
     async def _record_start(
         self, node: Node, recorded: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Increment this member's incarnation number in the database, retrying until there is quorum.
+        """Record this daemon start in the database, retrying until the cluster has quorum.
 
-        Reports itself started after the first attempt, so that host setup does not wait for unreachable members.
+        This increments the member's incarnation number (its count of daemon starts) and sets `recorded`. The task is
+        reported as started after the first attempt, so that host setup does not wait for unreachable members.
         """
         last_error = ""
         while True:
@@ -287,7 +288,7 @@ class _Daemon:
 
 
 def _followers(parts: Services) -> tuple[RaftTask, ...]:
-    """Return the background tasks that follow the Raft log and may start before the host is set up."""
+    """Return the background tasks that react to database changes and need not wait for host setup."""
     node = parts.node
     return (
         partial(parts.events.follow, parts.history),

@@ -57,7 +57,10 @@ class Locks:
 
     @contextmanager
     def pin(self, id: str, action: str) -> Iterator[None]:
-        """Record that work reads an object's data without holding its lock. Several pins can exist at once."""
+        """Mark an object as being read by `action` while the block runs, without taking its lock.
+
+        Several such marks (pins) can exist at once. `pinned_by` reports them.
+        """
         self._pins.append((id, action))
         try:
             yield
@@ -65,7 +68,7 @@ class Locks:
             self._pins.remove((id, action))
 
     def pinned_by(self, id: str) -> str | None:
-        """Return the name of the work that has pinned an object, or None."""
+        """Return the name of an action that is reading an object without holding its lock, or None."""
         return next((action for pinned, action in self._pins if pinned == id), None)
 
     @property
@@ -152,11 +155,14 @@ class Node:
 
     @cached_property
     def watermark(self) -> WatermarkWriter:
-        """The applied-index watermark. Advance it before changing the host; local state writes do so automatically."""
+        """Writer of the file that records the Raft index at which this member last changed the host.
+
+        Advance it before changing the host. Local state writes do so automatically.
+        """
         return WatermarkWriter(self.directory, self.store)
 
     def switch_raft_node(self, log: RaftNode, member: int) -> None:
-        """Switch to another Raft node, in which this server has the member ID `member`."""
+        """Replace this daemon's Raft node and member ID, for example after joining a cluster."""
         self.store.log, self.store.member = log, member
         found = find_member(self.store.view(), member)
         self.operations.set_identity(member, found.incarnation if found else 0)

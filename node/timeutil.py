@@ -11,7 +11,7 @@ _LAST = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC).timestamp()
 
 
 def expiry_seconds(date: datetime) -> float:
-    """Return an expiry date as a Unix time, and LXD's "never", the year 1, as 0."""
+    """Convert an expiry date to a Unix time. LXD's value for "never" (the year 1) becomes 0."""
     return max(date.replace(tzinfo=date.tzinfo or UTC).timestamp(), 0.0)
 
 

@@ -42,7 +42,10 @@ class MembershipGossip:
         self._startup_wait_over = self._ignores_reports = "starts_hear_the_others" in disabled_checks
 
     def update_greeting(self, state: State) -> bool:
-        """Rebuild the greeting message from the member records, and return whether it changed."""
+        """Rebuild the greeting sent to peers on connect, and return whether it changed.
+
+        The greeting lists the removed members and the key fingerprints of all other members.
+        """
         revision, before = state.group_revision(membership.TABLE, ""), self.greeting
         if revision == self._revision:
             return False
@@ -107,7 +110,11 @@ class MembershipGossip:
         return inf if self._startup_wait_over or self._elapsed >= WAIT_FOR_MAJORITY else TICK
 
     def accepts_message(self, member: int, kind: str) -> bool:
-        """Return whether to process a message of type `kind` from `member`."""
+        """Return whether a Raft message of type `kind` from `member` should be processed.
+
+        The greeting, which lists removed members, is always accepted. Other messages are dropped if peers report the
+        sender as removed. State-changing messages are also dropped at startup until enough peers have been heard from.
+        """
         self._startup_wait_over = self._startup_wait_over or self._heard_enough_peers(member, self._elapsed)
         return kind == "gone" or not (
             self.is_reported_removed(member) or (kind in _STATE_CHANGING and not self._startup_wait_over)

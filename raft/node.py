@@ -290,14 +290,17 @@ class RaftNode:
         return frozenset(member for member in others if driver.core.is_stuck(member))
 
     def liveness(self) -> dict[int, float]:
-        """Return the seconds since each member was last heard from, by the leader or else by this member."""
+        """Return the seconds since the leader last heard from each cluster member.
+
+        Without a leader, this member's own last contact is used where it is more recent.
+        """
         driver = self._driver
         return driver.liveness.ages(driver.journal.members.all, trio.current_time(), driver.core.leader)
 
     def skews(self) -> dict[int, float]:
         """Return how many seconds each member's wall clock is ahead of the leader's.
 
-        The error is at most half of `TRIP_LIMIT`.
+        The error is at most half of `MAX_ROUND_TRIP`.
         """
         return dict(self._driver.liveness.skews)
 
@@ -325,7 +328,10 @@ class RaftNode:
         await self._transport.notify_removed(stream, member, {"type": "removed", "term": self._driver.core.term})
 
     def expect_reconnect(self) -> None:
-        """Announce that all peer connections are about to be reopened, so that commits wait briefly and do not fail."""
+        """Restart the grace period for peer connections, because all of them are about to be reopened.
+
+        During the grace period, commits wait instead of failing for lack of quorum.
+        """
         self._driver.links_awaited_since = trio.current_time()
 
     async def transfer_leadership(self, timeout: float = 3.0) -> bool:
@@ -341,7 +347,10 @@ class RaftNode:
         return Position(self._driver.journal.last_term, self._driver.journal.last)
 
     def watermark(self) -> AppliedWatermark | None:
-        """Return the applied-index watermark to pass to `open`, or None if none is needed or the disk is full."""
+        """Return a marker of the last applied log entry, so that a restart can apply the log up to it.
+
+        Pass it to `open` as `bookmark`. Returns None if no marker is needed or the disk is full.
+        """
         return None if self._driver.disk_full else self._driver.journal.watermark(self.state.index)
 
     def back_up(self) -> Iterator[bytes]:

@@ -145,9 +145,10 @@ def back_up(identity: Identity, journal: RaftLog, state: State) -> Iterator[byte
 
 
 def start_new_epoch(target: Path, contents: Contents, epoch: int, change: Transaction) -> None:
-    """Create a Raft log for a new epoch in `target`, with the member that owns `contents` as the only voter.
+    """Create the Raft log of a recovered cluster in `target`, from a surviving member's database.
 
-    Members of older epochs can no longer connect to it.
+    The member that owns `contents` becomes the only voter. `epoch` is the cluster's new generation number; members of
+    older epochs can no longer connect.
 
     Args:
         change: Transaction that records the new membership, applied on top of the recovered state.

@@ -205,7 +205,10 @@ class Transport:
                 link.close_soon()
 
     def dial_to(self, members: Iterable[int], nursery: trio.Nursery) -> None:
-        """Keep dialling exactly the given members, ignoring this member's own ID."""
+        """Maintain outgoing connections to the given members, and stop dialling all others.
+
+        This member's own ID is ignored.
+        """
         wanted = {member for member in members if member != self._identity.member} if self._dial else set()
         for member in self._dialers.keys() - wanted:
             self._dialers.pop(member).deadline = trio.current_time() + REMOVAL_GRACE

@@ -48,7 +48,7 @@ class _Page:
 
 
 async def follow(node: Node, raft: RaftNode) -> None:
-    """Run the debug server on the configured address, restarting it when that changes, until cancelled."""
+    """Run the debug server on `core.debug_address` until cancelled, following changes to that setting."""
     async with raft.watch(SETTINGS.name) as changes:
         while True:
             address = node.settings.get(DEBUG_ADDRESS)

@@ -40,7 +40,10 @@ async def listen(request: ApiRequest) -> None:
 
 
 def _since(text: str) -> tuple[int, float] | None:
-    """Parse `since` into the (index, number) of the last event seen. A bare index covers all its events."""
+    """Parse the `since` parameter of /1.0/events into the last event seen, as (log index, event number).
+
+    A bare log index means that all events of that log entry were seen. Returns None if the parameter is empty.
+    """
     if not text:
         return None
     match = _SINCE.fullmatch(text)

@@ -56,7 +56,10 @@ async def list_images(request: ApiRequest) -> Response:
 
 
 def _token(request: ApiRequest) -> Operation | None:
-    """Return the push token that matches an upload's secret and fingerprint headers, or None."""
+    """Return the token operation that authorizes this image upload, or None.
+
+    The token must match the request's X-LXD-secret and X-LXD-fingerprint headers.
+    """
     secret, fingerprint = request.headers.get("x-lxd-secret", ""), request.headers.get("x-lxd-fingerprint", "")
     return pushes.find_token(request.node, fingerprint, secret) if secret else None
 

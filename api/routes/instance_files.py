@@ -61,7 +61,7 @@ async def read_file(request: ApiRequest) -> Response:
 
 
 def _sanitize_names(names: list[str]) -> list[str]:
-    """Convert directory entries to valid UTF-8 and remove the resulting duplicates.
+    """Convert file names from a directory listing to valid UTF-8, and remove any resulting duplicates.
 
     Given a duplicate name, `lxc file pull -r` could create a symlink and then write through it on the client's machine.
     """

@@ -169,10 +169,10 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
 
 
 async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
-    """Ask the member that has a copy's source to send it, and return a function that connects to that operation.
+    """Start a container copy between cluster members by asking the source's member to send it.
 
-    The copy is never live, because the source keeps running. The member is authenticated by its own key, because
-    removed members also have the cluster key.
+    Returns a function that connects to the websockets of the sending operation. The copy is never live, because the
+    source keeps running. The member is authenticated by its own key, because removed members also have the cluster key.
     """
     view = request.node.store.view()
     container, is_snapshot, snapshot = source.source.partition("/")

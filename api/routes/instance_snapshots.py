@@ -80,7 +80,11 @@ async def patch_snapshot(request: ApiRequest) -> Response:
 
 
 async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
-    """Commit a snapshot's expiry date without forwarding, and return an empty operation, as LXD's clients expect."""
+    """Set a snapshot's expiry date from the request body.
+
+    If the body has no date, the expiry is cleared, unless `keep_if_absent` is set. The change is committed before
+    responding. The response is an operation that does nothing, because LXD's clients expect one.
+    """
     body, name = await request.json(SnapshotPut), request.arguments["name"]
 
     def change(tx: Tx) -> None:

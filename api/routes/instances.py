@@ -412,7 +412,10 @@ async def list_states(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", "/internal/containers/settle", body=ChangedProfile)
 async def apply_profile(request: ApiRequest) -> Response:
-    """Apply a profile changed through another member to this member's containers. For cluster members only."""
+    """Apply a changed profile to this member's containers, at the request of the member that changed it.
+
+    For cluster members only.
+    """
     if request.caller.member is None:
         raise Forbidden()
     body = await request.json(ChangedProfile)

@@ -60,7 +60,10 @@ async def wait_until_persisted(request: ApiRequest) -> Response:
 
 @blueprint.api_route("PUT", "/internal/certificate", target=True, body=Certificate)
 async def replace_certificate(request: ApiRequest) -> Response:
-    """Replace the own certificate and key of this member, or of the member `target`."""
+    """Replace a cluster member's individual TLS certificate and key.
+
+    Applies to the member named by `target`, or by default to this member.
+    """
     body = await request.json(Certificate)
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)

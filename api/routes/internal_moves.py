@@ -36,7 +36,7 @@ async def send_volume(request: ApiRequest) -> Response:
 async def send_files(request: ApiRequest) -> None:
     """Send a running container's volume by rsync during a live move.
 
-    `last=1` marks the final pass, once it is frozen.
+    `last=1` marks the final pass, made once the container is frozen.
     """
     if request.caller.member is None:
         raise Forbidden()

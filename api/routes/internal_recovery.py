@@ -29,7 +29,10 @@ async def show_log_position(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/cluster/recover")
 async def show_losses(request: ApiRequest) -> Response:
-    """List the objects that a recovery on this member would drop, or with `?without=MEMBER`, that member's removal."""
+    """List the objects that would be lost by recovering the cluster from this member.
+
+    With `?without=MEMBER`, list instead the objects that would be lost by removing that member.
+    """
     if removed := request.query.get("without"):
         await request.view()
         return sync(_recovery(request).member_losses(removed))
@@ -38,7 +41,10 @@ async def show_losses(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", "/internal/cluster/recover")
 async def recover(request: ApiRequest) -> Response:
-    """Make this member writable in a new epoch. Fails with 412 if another surviving member has a more recent log."""
+    """Recover from loss of quorum by restarting the cluster database from this member's copy.
+
+    Fails with 412 if another surviving member has a more recent Raft log.
+    """
     return sync(await _recovery(request).recover())
 
 

@@ -35,7 +35,10 @@ blueprint = ApiBlueprint("networks", __name__)
 
 @blueprint.api_route("GET", "/1.0/networks", extension="network", response=list[Network])
 async def list_networks(request: ApiRequest) -> Response:
-    """List the managed networks by name, then this host's other interfaces, as URLs or, with `recursion`, objects."""
+    """List the managed networks, sorted by name, followed by this host's unmanaged interfaces.
+
+    Returns URLs or, with `recursion`, objects.
+    """
     view = await request.view()
     managed = {record.name: record for _id, record in view.all(NETWORKS) if record.phase != "deleting"}
     host_interfaces = await request.services.networks.interfaces.read()

@@ -55,7 +55,11 @@ async def cancel_operation(request: ApiRequest) -> Response:
 
 
 def _has_secret(request: ApiRequest) -> bool:
-    """Return whether a request has a local operation's secret, as a server that waits for its image push does."""
+    """Return whether the request's `secret` parameter matches the secret of the operation in its path.
+
+    This lets an untrusted server wait for the import of an image that it pushed. Only this member's operations are
+    checked.
+    """
     matching = [one for one in request.node.operations.all() if one.id == request.arguments["id"]]
     return any(one.has_secret(request.query.get("secret", "")) for one in matching)
 
@@ -93,9 +97,10 @@ async def connect_operation(request: ApiRequest) -> None:
 
 
 def _foreign_operation_response(request: ApiRequest) -> Response | None:
-    """Return the response for an operation that this daemon process does not own, or None if it does.
+    """Return the response for an operation started by another member or before a daemon restart.
 
-    The request is forwarded, unless the owner has restarted or been removed; the operation is then reported as failed.
+    The request is forwarded to the owning member, unless that member has restarted or been removed; the operation is
+    then reported as failed. Returns None if this daemon process owns the operation.
     """
     id = request.arguments["id"]
     if request.node.operations.is_from_previous_run(id):

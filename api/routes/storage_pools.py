@@ -168,7 +168,10 @@ def _render(request: ApiRequest, view: View, id: str, record: Record, target: in
 
 
 def _used_by(view: View, id: str, record: Record, target: int | None) -> list[str]:
-    """Return a pool's `used_by` URLs: its volumes on all members or on `target`, then profiles with a disk in it."""
+    """Return a storage pool's `used_by` URLs: its volumes, then the profiles with a disk in the pool.
+
+    If `target` is a member ID, only that member's volumes are included.
+    """
     volumes = [*volumes_db.root_volumes(view, record.name), *(one for _id, one in volumes_db.all_volumes(view, id))]
     there = [one for one in volumes if target in (None, one.member)]
     custom = sorted({one.name for one in there if one.kind == "custom"})

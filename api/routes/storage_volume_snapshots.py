@@ -138,7 +138,10 @@ def _custom(request: ApiRequest, view: View) -> tuple[int, str]:
 
 
 def _all(request: ApiRequest, view: View) -> list[Record]:
-    """Return the snapshots of the volume in the request's path. For a container's volume, these are the container's."""
+    """Return the snapshots of the storage volume named in the request's path.
+
+    For a container's root volume, the container's snapshots are returned as volume snapshots.
+    """
     volume = find(request, view)
     if volume.kind != "container":
         return list(snapshots_db.list_snapshots(view, locate(request, view)[1]).values())

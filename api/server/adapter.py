@@ -1,8 +1,9 @@
-"""The only module that imports hypercorn or uses private parts of Quart.
+"""Adapter between this daemon's HTTP server and the internals of hypercorn and Quart.
 
-hypercorn cannot serve a connection that was accepted elsewhere, so its websocket protocol is driven from here. Quart's
-ASGI handlers are subclassed, because they buffer request bodies without limit and cancel a handler whose client leaves.
-tests/unit/api/test_adapter.py fails when the library code that this module relies on changes.
+No other module imports hypercorn or uses private parts of Quart. hypercorn cannot serve a connection that was accepted
+elsewhere, so its websocket protocol is driven from here. Quart's ASGI handlers are subclassed, because they buffer
+request bodies without limit and cancel a handler whose client leaves. tests/unit/api/test_adapter.py fails when the
+library code that this module relies on changes.
 """
 
 from collections.abc import Awaitable, Callable
@@ -44,9 +45,10 @@ _MESSAGE_LIMIT = 4 * 2**20
 
 
 class HTTPConnection(TrioASGIHTTPConnection):
-    """Quart's ASGI handler for one HTTP request, without the task that reads the body ahead of the view.
+    """Quart ASGI handler for one HTTP request that reads the request body only on demand.
 
-    The view reads the body on demand, so TCP applies backpressure, and it is not cancelled if the client disconnects.
+    Quart's own handler reads the body ahead in a separate task. Without that task, TCP applies backpressure, and the
+    route handler is not cancelled if the client disconnects.
     """
 
     async def __call__(self, receive: Any, send: Any) -> None:
@@ -78,9 +80,10 @@ class HTTPConnection(TrioASGIHTTPConnection):
 
 
 class WebsocketConnection(TrioASGIWebsocketConnection):
-    """Quart's websocket handler, changed to close the message queue on disconnect instead of cancelling the view.
+    """Quart websocket handler that lets the route handler keep running after the client disconnects.
 
-    The view can therefore still read the messages that were sent before the close.
+    The message queue is closed instead, so the route handler can still read the messages that were sent before the
+    close.
     """
 
     async def __call__(self, receive: Any, send: Any) -> None:

@@ -53,7 +53,7 @@ class Connection:
         peer: Peer,
         on_trusted: Callable[[], None] = lambda: None,
     ) -> None:
-        """Wrap an accepted stream. `on_trusted` is called when its websocket is tied to a trusted caller."""
+        """Wrap an accepted client stream. `on_trusted` is a callback run on every call to `require_trust`."""
         self.stream = stream
         self.peer = peer
         self.idle = True
@@ -172,7 +172,10 @@ class Server:
         return self._app.node.trust.authenticate(peer, {}) is not None
 
     async def serve(self, stream: trio.abc.Stream, peer: Peer, on_trusted: Callable[[], None] = lambda: None) -> None:
-        """Serve the requests of one connection until it closes. `on_trusted` is passed to `Connection`."""
+        """Serve the requests of one client connection until it closes.
+
+        `on_trusted` is called when a trusted caller is associated with the connection's websocket.
+        """
         if peer.kind == "tls" and trio.current_time() < self._catch_up_deadline:
             await self._catch_up()
         connection = Connection(self._app.shutting_down, stream, peer, on_trusted)
@@ -193,10 +196,10 @@ class Server:
             self._catch_up_deadline = -math.inf
 
     async def close_revoked(self, log: RaftNode) -> None:
-        """Close the websockets and revoke the tokens of callers whose trust is revoked, until cancelled.
+        """Run a task that closes the websockets and cancels the tokens of clients that lose their trust.
 
-        Unlike requests, these are authenticated only once. The events websocket would keep revealing the secrets of
-        other users' exec sessions.
+        Unlike requests, websockets and tokens are authenticated only once. The events websocket would keep revealing
+        the secrets of other users' exec sessions. Runs until cancelled.
         """
         is_still_trusted = self._app.node.trust.is_still_trusted
         async with log.watch(CERTIFICATES.name, MEMBERS.name, SETTINGS.name) as changes:

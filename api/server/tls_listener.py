@@ -69,13 +69,18 @@ class _HandshakeQueue:
         self._admission = trio.Lock()
 
     async def enter(self) -> None:
-        """Admit one new connection per round of handshake steps, so that new ones do not evict those in progress."""
+        """Wait until a new connection from this client address may start its TLS handshake.
+
+        New connections are admitted one at a time, between the steps of running handshakes, so that they do not evict
+        those.
+        """
         async with self._admission, self._turns:
             pass
 
     async def compute(self, numbers: Iterator[int], step: Callable[[], str]) -> str:
-        """Run one handshake step in a thread, in turn with the address's others. `numbers` counts this handshake's
-        steps.
+        """Run one step of a TLS handshake in a worker thread, queued with others from the same address.
+
+        `numbers` counts this handshake's steps. A handshake that takes too many queues behind new connections.
         """
         if next(numbers) >= _STEPS:
             await self.enter()

@@ -131,7 +131,7 @@ class VolumeSnapshotsPost(msgspec.Struct):
 
 
 class VolumeSnapshotPost(msgspec.Struct):
-    """Rename a volume snapshot, or with `migration` send it to another member or server."""
+    """Request to rename a volume snapshot or, with `migration`, to send it to another member or server."""
 
     name: str = ""
     migration: bool = False

@@ -42,7 +42,10 @@ class DeviceContext:
     pools: Path | None = None
 
     def state_path(self, kind: str, what: str = "") -> Path:
-        """Return the path of one of this device's host-side files, named after `what` or the path in the container."""
+        """Return the path of a host-side state file of this device, named `KIND.DEVICE.SUFFIX`.
+
+        The suffix is `what` if given, and otherwise derives from the device's `path` or `source` key.
+        """
         inside = escape_name(what) or (self.entry.get("path") or self.entry.get("source", "")).strip("/").replace(
             "/", "-"
         )

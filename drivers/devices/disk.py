@@ -108,7 +108,10 @@ def _prepare_source(plug: DeviceContext, source: Path, recursive: bool, read_onl
 
 
 def _has_private_parent(source: Path) -> bool:
-    """Return whether a parent directory, such as /root, denies access to container root, as which liblxc runs."""
+    """Return whether a parent directory of a disk's source, such as /root, is closed to other users.
+
+    liblxc runs as the container's root user, and so could not reach such a source.
+    """
     return any(not parent.stat().st_mode & stat.S_IXOTH for parent in source.resolve().parents)
 
 

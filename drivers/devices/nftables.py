@@ -28,7 +28,11 @@ def apply(state_file: Path, table: str, chains: str) -> None:
 
 
 def find_removed(devices: Path, names: Collection[str]) -> list[Path]:
-    """Return the state files, across all containers, whose nftables table is not among the existing `names`."""
+    """Return the state files of device nftables tables that are no longer loaded, for all containers.
+
+    Args:
+        names: Names of the tables that currently exist.
+    """
     return [
         state_file
         for state_file in devices.glob(f"*/{KIND}.*")

@@ -85,9 +85,12 @@ def _check_name(name: str) -> None:
 
 
 def without_kept_keys(devices: Mapping[str, Device], previous: Mapping[str, Device]) -> dict[str, Device]:
-    """Return the devices without the unsupported keys that already had the same value in `previous`.
+    """Return a copy of `devices` for validation, omitting unsupported keys that an update did not change.
 
-    Validating the result rejects new unsupported keys, but still allows editing a device that was imported with one.
+    Validating the copy rejects new unsupported keys, but still allows editing a device that was imported with one.
+
+    Args:
+        previous: The devices before the update.
     """
     result: dict[str, Device] = {}
     for name, device in devices.items():

@@ -36,14 +36,15 @@ def _check(device: Device) -> None:
 
 
 def is_present(device: Device, pools: Path) -> bool:
-    """Return whether a device's source node exists on the host. Devices that are not hotplugged always count as
-    present.
+    """Return whether the source node of a hotplugged Unix device exists on the host.
+
+    Devices that are not hotplugged always count as present.
     """
     return all(source.exists() for source in _watched(device, pools))
 
 
 def is_source_gone(part: Part) -> bool:
-    """Return whether a part is the cgroup rule of a host device node that has been removed or replaced."""
+    """Return whether `part` is a device cgroup rule whose host device node was removed or replaced."""
     if not isinstance(part, Access) or not part.source:
         return False
     try:

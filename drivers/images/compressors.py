@@ -1,5 +1,6 @@
-"""Validate compression algorithms for images and backups, such as `zstd`, `xz -9` or `none`, and build
-their commands.
+"""Validate compression settings for images and backups, and build the compressor commands.
+
+A setting is an algorithm with optional flags, such as `zstd`, `xz -9` or `none`.
 """
 
 import re

@@ -127,8 +127,10 @@ async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> No
 
 
 def _make_root(root: Path, image: Path) -> None:
-    """Create an empty directory for a split image's rootfs. The metadata tarball may contain at most an empty
-    `rootfs/`.
+    """Create an empty directory into which a split image's rootfs is unpacked.
+
+    Raises:
+        DriverError: The metadata tarball contained a `rootfs` that is not an empty directory.
     """
     try:
         if os.path.lexists(root):

@@ -114,9 +114,10 @@ def detect() -> KernelFeatures | None:
 
 
 def without_profile(name: str) -> list[str]:
-    """Return a command prefix that keeps the host's profile `name` from attaching to the program that follows.
+    """Return a command prefix that runs a program unconfined instead of under AppArmor profile `name`.
 
-    The prefix is empty unless that profile is loaded and this process is unconfined itself."""
+    The prefix is empty unless the host has loaded that profile and this process is itself unconfined.
+    """
     with contextlib.suppress(OSError):
         if any((_SECURITY / "policy/profiles").glob(f"{name}.[0-9]*")) and detect() is not None:
             return ["aa-exec", "--profile", "unconfined", "--"]

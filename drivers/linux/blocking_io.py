@@ -48,9 +48,12 @@ async def run_blocking(container: Hashable, work: Callable[..., T], *arguments: 
 
 
 async def open_files(container: Hashable, work: Callable[[], T], descriptors: Callable[[T], Sequence[int]]) -> T:
-    """Run a blocking call that opens descriptors in a container's worker thread.
+    """Run a blocking call that opens a container's files in a worker thread, and return its result.
 
-    If the caller times out or is cancelled, the descriptors that `descriptors` extracts from the result are closed.
+    Args:
+        container: Key that selects the container's thread limiter.
+        descriptors: Extracts the file descriptors from the result, so that they can be closed if the caller times out
+            or is cancelled.
     """
     opened: Future[T] = Future()
 

@@ -110,9 +110,10 @@ def freeze_setting(layout: Layout, name: str) -> tuple[Path, str]:
 
 
 class ContainerCgroups:
-    """A container's cgroups: those that its liblxc monitor has open and whose names start with `prefix`.
+    """Access to the cgroups of one running container.
 
-    There are none yet during the first start hooks. /proc/PID/cgroup of init is not used: for an exiting process, which
+    The cgroups are the directories that its liblxc monitor process has open and whose names start with `prefix`. There
+    are none yet during the first start hooks. /proc/PID/cgroup of init is not used: for an exiting process, which
     container root can keep in that state forever, cgroup v1 reports the host's root cgroups.
 
     Raises:
@@ -142,7 +143,7 @@ class ContainerCgroups:
 
     @property
     def is_pinning(self) -> bool:
-        """Whether `pin_files` is still opening files."""
+        """Whether the container's frequently used cgroup files are still being opened by `pin_files`."""
         return bool(self._pending)
 
     def __del__(self) -> None:
@@ -269,7 +270,10 @@ class ContainerCgroups:
 
 @contextmanager
 def _ignore_removed() -> Iterator[None]:
-    """Suppress errors caused by a removed cgroup. All vanish when init exits, and container root can remove its own."""
+    """Suppress the errors caused by accessing a cgroup that has been removed.
+
+    A container's cgroups vanish when its init exits, and container root can remove those it created.
+    """
     try:
         yield
     except OSError as error:

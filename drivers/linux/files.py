@@ -363,15 +363,21 @@ class Root:
             raise PermissionError(errno.EPERM, message, path)
 
     def _as_root(self, place: int) -> AbstractContextManager[None]:
-        """Act as container root. Host root is unmapped in the container's file systems and would get EOVERFLOW."""
+        """Return a context manager that accesses the open file `place` as the container's root user.
+
+        Host root is unmapped in the container's file systems and would get EOVERFLOW.
+        """
         return self.acting_as(to_host(self._entries, 0, 0), place)
 
     @contextmanager
     def acting_as(self, owner: tuple[int, int], place: int) -> Iterator[None]:
-        """Set the calling thread's file system UID and GID to the host IDs `owner`, to access the descriptor `place`.
+        """Switch the calling thread's file system UID and GID for the duration of the `with` block.
 
-        Capabilities are kept for the container's own files. On host-owned files, file capabilities are dropped. On
-        kernel file systems all are dropped, because /proc would reveal more.
+        Args:
+            owner: Host UID and GID to switch to.
+            place: Descriptor of the file to be accessed, which decides the capabilities kept: all for the container's
+                own files, no file capabilities for host-owned files, and none on kernel file systems, because /proc
+                would reveal more.
         """
         _libc.prctl(_PR_SET_SECUREBITS, 0 if self.is_host_owned(place) else _NO_SETUID_FIXUP, 0, 0, 0)
         _libc.setfsgid(owner[1])

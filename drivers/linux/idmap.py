@@ -122,9 +122,10 @@ def to_container(entries: IdMap, uid: int, gid: int) -> tuple[int, int]:
 
 
 def unused_ids(entries: IdMap) -> tuple[int, int]:
-    """Return a mapped host UID and GID that no container user should have. The empty map gives root.
+    """Return the host UID and GID of a container ID that no user in the container should have.
 
-    They correspond to container ID 65535, which is -1 to 16-bit programs, or to the highest mapped ID below it.
+    That ID is 65535, which is -1 to 16-bit programs, or else the highest mapped ID below it. An empty ID map gives
+    root.
     """
 
     def highest(kind: str) -> int:
@@ -154,7 +155,13 @@ def _shift(entries: IdMap, number: int, kind: str, outward: bool) -> int:
 
 
 def _find(entries: IdMap, number: int, kind: str, outward: bool) -> int | None:
-    """Translate one ID, or return None if it is unmapped or the result is invalid. The map may be untrusted."""
+    """Translate one UID or GID through an ID map, or return None if it has no valid mapping.
+
+    Args:
+        entries: The ID map, which may be untrusted.
+        kind: "Isuid" or "Isgid".
+        outward: Translate from container to host if true, and from host to container otherwise.
+    """
     found = None if entries else number
     for entry in entries:
         base, other = (entry.Nsid, entry.Hostid) if outward else (entry.Hostid, entry.Nsid)
@@ -188,9 +195,9 @@ def translator(old: IdMap, new: IdMap) -> Translate:
 
 
 def _finder(entries: IdMap, kind: str, outward: bool) -> Callable[[int], int | None]:
-    """Return a version of `_find` that uses binary search.
+    """Return a function that translates one UID or GID through an ID map, using binary search.
 
-    An untrusted map and each ACL can have hundreds of entries.
+    The arguments are as for `_find`. Speed matters because an untrusted map and each ACL can have hundreds of entries.
     """
     by_base = {one.Nsid if outward else one.Hostid: one for one in reversed(entries) if getattr(one, kind)}
     bases = sorted(by_base)

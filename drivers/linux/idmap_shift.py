@@ -96,7 +96,10 @@ def _shifted_attributes(path: str, translate: Translate) -> dict[str, bytes]:
 
 
 def _names(path: str) -> Sequence[str]:
-    """Return the ID-bearing xattrs that a file may have: all of them if its xattrs are too many to list."""
+    """Return the names of a file's ACL and capability xattrs, which contain UIDs or GIDs.
+
+    If the file's xattrs cannot be listed, all such names are returned.
+    """
     try:
         return [name for name in os.listxattr(path, follow_symlinks=False) if name in _ID_XATTRS]
     except OSError as error:

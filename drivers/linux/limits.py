@@ -124,8 +124,9 @@ def _mean(values: Iterable[int]) -> int:
 
 
 def network_priority(layout: Layout, priority: str) -> list[Setting]:
-    """Return the `limits.network.priority` settings for all host interfaces, or none without the
-    net_prio controller.
+    """Return the cgroup settings that apply `limits.network.priority` to every host interface.
+
+    The list is empty if the host lacks the net_prio controller.
     """
     if layout.version("net_prio") != 1:
         return []

@@ -153,15 +153,19 @@ def settings(index: int) -> bytes:
 
 
 def apply_settings(index: int, saved: bytes) -> None:
-    """Restore an interface's flags and attributes from the result of `settings`. Does nothing if that is empty."""
+    """Restore an interface's flags and attributes from `saved`, as serialized by `settings()`.
+
+    Does nothing if `saved` is empty.
+    """
     if saved:
         (flags,) = struct.unpack_from("=I", saved)
         _change_link(_RTM_NEWLINK, index, _changes(index, dict(_attributes(saved, 4))), flags, _FLAGS)
 
 
 def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool = False) -> None:
-    """Set an interface's name, up state and, if given, MAC address and MTU. It is taken down while any
-    of them changes.
+    """Set an interface's name and up/down state, and its MAC address and MTU if given.
+
+    The interface is first taken down if its name, address or MTU changes.
     """
     wanted = {_IFLA_IFNAME: os.fsencode(name) + b"\0"}
     if hwaddr:
@@ -191,7 +195,10 @@ def move(index: int, namespace: int, name: str, number: int = 0) -> None:
 
 
 def _changes(index: int, wanted: dict[int, bytes]) -> bytes:
-    """Encode only the attributes that differ. Drivers reject unsupported attributes even if the value is unchanged."""
+    """Encode the netlink link attributes in `wanted` that differ from the interface's current values.
+
+    Drivers reject unsupported attributes even if the value is unchanged.
+    """
     _flags, link = _link(index)
     return b"".join(attribute(kind, value) for kind, value in wanted.items() if link.get(kind) != value)
 

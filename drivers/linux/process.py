@@ -60,8 +60,9 @@ class Process:
         return not poll.poll(0)
 
     def check(self) -> None:
-        """Raise `ProcessLookupError` if the process has exited. Otherwise, everything opened by its PID so far belongs
-        to it.
+        """Raise `ProcessLookupError` if the process has exited.
+
+        Call this after opening files by PID, to confirm that the PID had not been reused.
         """
         if not self.alive:
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
@@ -155,9 +156,10 @@ def shares_host_namespaces(pid: int, other: int) -> bool:
 
 
 def waits_for_parent(init: int, parent_pid: int) -> bool:
-    """Return whether init cannot finish exiting until `parent_pid` reaps another child or a traced thread.
+    """Return whether a container's exiting init is stuck waiting for its parent process.
 
-    Blocks while init is inside `execve`.
+    Init cannot finish exiting until `parent_pid` reaps its other children and any threads of init that it traces. This
+    call blocks while init is inside `execve`.
     """
     try:
         threads = list(Path(f"/proc/{init}/task").iterdir())

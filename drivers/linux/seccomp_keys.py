@@ -15,15 +15,17 @@ _ALIASES = {
 
 
 def key_in_use(config: Mapping[str, str], name: str) -> str:
-    """Return the full key name for `allow`, `deny`, `deny_compat` or `deny_default`, or its legacy name
-    if that is set.
+    """Return the name under which a `security.syscalls.*` key is configured: legacy if set, else current.
+
+    Args:
+        name: `allow`, `deny`, `deny_compat` or `deny_default`. The legacy names use `whitelist` and `blacklist`.
     """
     old = _PREFIX + _ALIASES[name]
     return old if config.get(old) else _PREFIX + name
 
 
 def key_value(config: Mapping[str, str], name: str) -> str:
-    """Return the value of the key that `key_in_use` selects, or "" if it is not set."""
+    """Return the value of `security.syscalls.NAME` or its legacy alias, or "" if neither is set."""
     return config.get(key_in_use(config, name), "")
 
 

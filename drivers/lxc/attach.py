@@ -119,8 +119,9 @@ async def attach(
 
 
 def _process_limit_reason(groups: ContainerCgroups) -> str:
-    """Return an explanation if the container has reached its process limit, which liblxc does not
-    report, or else "".
+    """Return an error message if the container has reached `limits.processes`, and "" otherwise.
+
+    liblxc does not report this cause when it fails to start a command.
     """
     now, limit = groups.read("pids", "pids.current") or "", groups.read("pids", "pids.max") or ""
     if not (now.isdigit() and limit.isdigit() and int(now) >= int(limit)):

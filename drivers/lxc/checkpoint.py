@@ -261,9 +261,12 @@ def require_regular_files(state: Path) -> None:
 
 
 def idmap_mismatch(state: Path, idmap: IdMap) -> tuple[str, str] | None:
-    """Return descriptions of a checkpoint's ID map and of `idmap` if they differ, or else None.
+    """Check whether a checkpoint was taken with a different ID map than the container's current `idmap`.
 
     The maps must match because the checkpoint refers to host IDs.
+
+    Returns:
+        None if the maps are equal, or else descriptions of the checkpoint's map and of `idmap`.
 
     Raises:
         DriverError: The checkpoint cannot be read.

@@ -140,7 +140,10 @@ class Configuration:
 
     @property
     def barrier_fifos(self) -> tuple[Path, Path]:
-        """Paths of the start barrier's two FIFOs: to the daemon and from the daemon."""
+        """Paths of the two FIFOs that pause a container start until the daemon has secured its veth pairs.
+
+        liblxc's hook writes to the first and reads the daemon's reply from the second.
+        """
         return self.stopped.with_name("made"), self.stopped.with_name("guarded")
 
 
@@ -236,8 +239,9 @@ def _security(configuration: Configuration, layout: Layout) -> Iterable[str]:
 
 
 def _limits(limits: Iterable[Setting], layout: Layout) -> Iterable[str]:
-    """Yield limits in the form of each controller's cgroup version. liblxc silently ignores the other
-    version's keys.
+    """Yield the `lxc.cgroup.*` or `lxc.cgroup2.*` configuration lines for a container's resource limits.
+
+    Each line uses its controller's cgroup version, because liblxc silently ignores the other version's keys.
     """
     for setting in limits:
         version = layout.version(setting.controller)

@@ -56,10 +56,10 @@ async def attach(
 
 
 def _take_master(monitor: Process, proxy: int) -> int:
-    """Duplicate the monitor's console PTY master and make it non-blocking for both processes.
+    """Return a duplicate of the container's console PTY master, taken from the liblxc monitor process.
 
-    The console is the monitor's first PTY other than `proxy`, the one that it created for this session. `raw.lxc` can
-    add more.
+    The descriptor becomes non-blocking for both processes. The console is the monitor's first PTY other than `proxy`,
+    the one that it created for this session. `raw.lxc` can add more.
 
     Raises:
         DriverError: The container is not running or the descriptor cannot be obtained.

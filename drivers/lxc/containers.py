@@ -93,8 +93,10 @@ class RunningContainer:
     """The start did not complete, so init may still see the host's root directory."""
 
     async def wait_stopped(self) -> StopReason:
-        """Wait until the container has stopped, remove its cgroups, and return whether it stopped or requested a
-        reboot.
+        """Wait until the container has stopped, and remove its cgroups.
+
+        Returns:
+            "reboot" if the container requested a reboot, and "stop" otherwise.
         """
         await self.monitor.wait()
         alone = self.init.alive
@@ -145,17 +147,19 @@ class RunningContainer:
         )
 
     async def _kill_others(self) -> None:
-        """Kill the container's other processes. The kernel does that only after init's files are closed, which they can
-        block.
+        """Kill all processes in the container's cgroup, for when init does not exit after SIGKILL.
+
+        The kernel kills the remaining processes only after closing init's files, and those processes can block that.
         """
         with contextlib.suppress(DriverError):
             await self._try_set_frozen(frozen=True)  # Otherwise they could fork or refreeze each other.
         await run_blocking(self.name, self.groups.kill)
 
     async def _await_init(self) -> None:
-        """Wait for a killed init to exit, killing the monitor if its unreaped children hold init up.
+        """Wait for the container's init to exit after SIGKILL, killing the liblxc monitor if it prevents that.
 
-        The monitor reaps only init. The host's init reaps the others once the monitor is gone.
+        Init cannot exit while the monitor has other unreaped children. The monitor reaps only init; once it is gone,
+        the host's init reaps the rest.
         """
         while self.init.alive:
             if await run_blocking(self.init, waits_for_parent, self.init.pid, self.monitor.pid):
@@ -223,8 +227,9 @@ class RunningContainer:
         await self.freeze(False)
 
     async def wait_for_cgroups(self) -> None:
-        """Wait until the container's cgroup files are open, which is normally already so. Until then `frozen` is
-        unreliable.
+        """Wait until the daemon has opened the container's cgroup control files, which is normally immediate.
+
+        Until then, the `frozen` property is unreliable.
         """
         while self.groups.is_pinning:  # noqa: ASYNC110 - a thread that was left alone has no event
             await trio.sleep(_CGROUP_POLL_INTERVAL)
@@ -291,10 +296,13 @@ class Runtime:
             answered.set()
 
     async def abort_start(self, name: str) -> bool:
-        """Abort a container start that does not finish within two seconds, and return whether there was one.
+        """Kill a container start that is hanging, after giving it two more seconds to finish.
 
         liblxc hangs forever if a mount point is a FIFO. Checking beforehand would be racy, since another container can
         create one on a shared disk.
+
+        Returns:
+            Whether a start was aborted.
         """
         if (answered := self._starts.get(name)) is None or await _wait_briefly(answered):
             return False
@@ -328,7 +336,11 @@ class Runtime:
         return await precopy.pre_dump(self.spawner, subject, state, rounds)
 
     async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:
-        """Grant or revoke a device cgroup rule, unless the host cannot set rules or every container has this one."""
+        """Allow or deny a running container's access to a device, given a cgroup rule such as `c 1:5 rwm`.
+
+        Does nothing if the host cannot set device rules, or if the rule is one of the defaults that every container
+        has.
+        """
         if has_device_rules(self.layout) and not is_default_rule(rule):
             await self.set_cgroup_item(name, "devices.allow" if allowed else "devices.deny", rule)
 
@@ -435,7 +447,10 @@ async def _wait_briefly(event: trio.Event) -> bool:
 
 
 async def _release_stuck_monitor(name: str, dead: int) -> None:
-    """Make a monitor exit whose init died during the start. It would otherwise block the container's name forever."""
+    """Make a liblxc monitor process exit after its container's init (PID `dead`) died during the start.
+
+    The monitor would otherwise block the container's name forever.
+    """
     monitor = Process.open(parent(dead) or 0)
     with contextlib.suppress(OSError), trio.move_on_after(_KILL_TIMEOUT):
         while monitor and _is_monitor(monitor.pid, name) and monitor.alive:
@@ -446,9 +461,10 @@ async def _release_stuck_monitor(name: str, dead: int) -> None:
 
 
 def _wake(monitor: Process) -> None:
-    """Unblock a monitor that waits for a dead init by shutting down its socket, of which it holds both ends.
+    """Unblock a liblxc monitor that is waiting on a socket for a container init that has died.
 
-    Killing it is only the fallback, because it would then not return physical NICs to the host.
+    The monitor holds both ends of the socket and so never sees EOF; this shuts the socket down. Killing the monitor is
+    only the fallback, because it would then not return physical NICs to the host.
     """
     try:
         first_argument = int(Path(f"/proc/{monitor.pid}/syscall").read_text().split()[1], 16)

@@ -28,9 +28,10 @@ _ROOT = "rootfs"
 
 @asynccontextmanager
 async def staged(configuration: Configuration) -> AsyncIterator[Configuration]:
-    """Mount the stage during the `async with` block, and yield the configuration with its paths adjusted.
+    """Mount a starting container's rootfs and disks in a temporary tmpfs that container root can reach.
 
-    Privileged containers need no stage. If the daemon dies, the stage stays mounted.
+    Yields the configuration with its paths pointing into the tmpfs, which is unmounted when the `async with` block
+    ends. Privileged containers do not need it. If the daemon dies, it stays mounted.
 
     Raises:
         DriverError: A mount failed.
@@ -77,10 +78,10 @@ def _build(configuration: Configuration) -> Configuration:
 
 
 def _needs_staging(configuration: Configuration, mount: Mount) -> bool:
-    """Return whether a mount must go through the stage instead of being mounted directly by liblxc.
+    """Return whether a mount's source must be mounted in the staging tmpfs before liblxc can use it.
 
-    liblxc cannot reach the daemon's directories, does not lock read-only flags, and would include stages in recursive
-    mounts.
+    liblxc cannot reach the daemon's directories, does not lock read-only flags, and would include staging directories
+    in recursive mounts.
     """
     is_kept = mount.source.is_relative_to(configuration.stopped.parent)
     return is_kept or mount.locked or _MAPPED in mount.options or "rbind" in mount.options

@@ -73,7 +73,7 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
 
 
 def describe_drift(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interface]) -> str:
-    """Describe how a bridge was broken since it was set up (deleted, down or missing addresses), or return ""."""
+    """Return what is wrong with a managed bridge (deleted, down or missing an address), or "" if nothing."""
     found = interfaces.get(name)
     if found is None:
         return "its bridge was deleted"
@@ -140,9 +140,10 @@ def is_switch(config: Mapping[str, str]) -> bool:
 
 
 def _find_or_discard(ipr: IPRoute, name: str, config: Mapping[str, str]) -> int | None:
-    """Return the index of the existing bridge, or None.
+    """Return the interface index of a network's bridge, or None if the bridge must be created.
 
-    A bridge of the wrong driver is deleted. Its ports are attached to the new bridge later.
+    An existing bridge with the wrong driver (native or Open vSwitch) is deleted first. Its ports are attached to the
+    new bridge later.
     """
     index = _find(ipr, name)
     if index is None or openvswitch.is_switch(name) == is_switch(config):

@@ -91,7 +91,11 @@ def _versions(config: Mapping[str, str]) -> Iterator[int]:
 
 
 def required_matches(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[int, str]]:
-    """Yield (IP version, nftables match) for the traffic that a hook must accept: DHCP, DNS and routed traffic."""
+    """Yield (IP version, nftables match) for the DHCP, DNS or routed traffic that a network needs accepted.
+
+    Args:
+        hook: Netfilter hook: `input`, `output` or `forward`.
+    """
     for version in _versions(config):
         if is_false(config.get(f"ipv{version}.firewall")):
             continue

@@ -44,7 +44,10 @@ async def sync_rules(network: str, config: Mapping[str, str]) -> None:
 
 
 def has_rules(listing: Ruleset, network: str, config: Mapping[str, str]) -> bool:
-    """Return whether the other firewalls have the expected number of accept rules for a network."""
+    """Return whether third-party firewall chains (Docker, ufw) have all the accept rules a network needs.
+
+    Only the number of rules in each chain is compared.
+    """
     wanted, present = _wanted(listing, network, config), _present(listing, network)
     return all(len(present.get(chain_id, [])) == len(rules) for chain_id, rules in wanted.items())
 

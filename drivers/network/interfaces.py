@@ -33,7 +33,12 @@ class Address:
 
 @dataclass(frozen=True)
 class Interface:
-    """A host interface with its counters. `type` is the API's network type, and `kind` the type in its state."""
+    """A host network interface with its traffic counters.
+
+    Attributes:
+        type: Network type in the API, such as `bridge`, `vlan` or `physical`.
+        kind: Type in the network's state: `loopback`, `point-to-point`, `broadcast` or `unknown`.
+    """
 
     name: str
     index: int

@@ -1,6 +1,6 @@
 """Attach, detach and secure the ports of native and Open vSwitch bridges.
 
-The functions block for a few milliseconds. Their `kernel` argument is a pyroute2 `IPRoute`.
+The functions block for a few milliseconds. Their `ipr` argument is a pyroute2 `IPRoute`.
 """
 
 import socket

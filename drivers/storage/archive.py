@@ -80,7 +80,15 @@ def stream_path(snapshot: str, path: str = "/") -> str:
 async def pack_streams(
     target: Path, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str, key: bytes
 ) -> None:
-    """Write a signed optimized backup from `texts` and the stream files in the directory `stage`. See `pack`."""
+    """Write a signed optimized backup tarball from send streams that have been saved as files.
+
+    Args:
+        stage: Directory that contains the stream files.
+        streams: Paths of the stream files, relative to `stage`.
+        texts: Metadata file contents by path in the tarball.
+        compressor: Compression algorithm, such as `gzip` or `none`.
+        key: HMAC key for the signature.
+    """
     _write_files(stage, texts)
     argv = ("tar", "--format=posix", *_LITERAL_NAMES, "-cf", "-", "-C", "/stage", *texts, *streams)
     await _write_signed(target, argv, {"/stage": stage}, compressor, key)
@@ -116,7 +124,7 @@ def _signature(mac: hmac.HMAC) -> bytes:
 
 
 def is_signed(plain: Path, key: bytes) -> bool:
-    """Return whether an uncompressed tarball is exactly what `pack` or `pack_streams` wrote with `key`. Blocks."""
+    """Return whether an uncompressed backup tarball has a valid HMAC signature for `key`. Blocks."""
     with open(plain, "rb") as file:
         remaining = max(os.fstat(file.fileno()).st_size - _SIGNATURE_SIZE, 0)
         signature = os.pread(file.fileno(), _SIGNATURE_SIZE, remaining)

@@ -276,8 +276,10 @@ class Driver(ABC):
 
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
-        """Create a volume, empty or from an image, and return its path. An existing volume is an error and is left
-        intact.
+        """Create a volume, empty or from an image, and return its path.
+
+        Raises:
+            DriverError: Creation failed, or the volume already exists. An existing volume is left intact.
         """
 
     @abstractmethod
@@ -363,11 +365,14 @@ class StreamingDriver(Driver):
         """
 
     def _prefers_streams(self, origin: Driver) -> bool:
-        """Return whether send streams are better than separate copies for a source pool of the same driver."""
+        """Return whether to copy from `origin`, a pool of the same driver, with native send streams.
+
+        Otherwise each volume is copied separately.
+        """
         return origin.mount_point != self.mount_point
 
     async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
-        """Return whether the stream of `source` yields a volume that matches the configuration of `target`."""
+        """Return whether a send stream of `source` would create a volume with the configuration of `target`."""
         return True
 
     async def copy_volumes(

@@ -84,8 +84,9 @@ def can_shrink(kind: str) -> bool:
 
 
 def can_mount_clone(kind: str) -> bool:
-    """Return whether a block-level clone can be mounted alongside its origin. btrfs treats equal UUIDs as one file
-    system.
+    """Return whether a block-level clone of this file system type can be mounted alongside its origin.
+
+    btrfs cannot, because it treats devices with the same UUID as one file system.
     """
     return kind != "btrfs"
 

@@ -56,7 +56,11 @@ async def copy_into_empty(source: Path, target: Path, *, limit: str = "", still:
 
 
 async def _first_pass(source: Path, target: Path, limit: str, still: Freezer) -> bool:
-    """Run the first copy pass, and return whether it finished while the source was still frozen."""
+    """Make a first copy of a running container's files, freezing the container only briefly at the start.
+
+    Returns:
+        Whether the copy finished while the container was still frozen, so that no second pass is needed.
+    """
     ended, is_copied = trio.Event(), False
 
     async def work() -> None:
@@ -179,8 +183,9 @@ async def remove(path: Path) -> None:
 
 
 async def remove_in_threads(path: Path) -> None:
-    """Recursively delete a path like `remove`, but run even the first lookup in a worker thread because
-    it may block.
+    """Recursively delete a path, running every file system access off the event loop.
+
+    Unlike in `remove`, even the first lookup runs in a worker thread, because it may block.
     """
     is_tree = await trio.to_thread.run_sync(_prepare_removal, path)
     if is_tree and not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):

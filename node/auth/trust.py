@@ -205,10 +205,10 @@ class Authenticator:
         return 0
 
     def reported_member_of(self, fingerprint: str) -> int:
-        """Return the ID that peers report for a key whose member joined while this one was offline, or 0.
+        """Return the member ID that peers report for a key fingerprint not yet in the local database, or 0.
 
-        Always 0 while there is a leader, which will replicate the member record. Such a peer may open only a Raft
-        connection.
+        This identifies a member that joined while this member was offline. Such a peer may open only a Raft connection.
+        Always 0 while there is a leader, which will replicate the member record.
         """
         log = self._store.log
         number = log.reported_key_owner(fingerprint) if log.status().leader is None else 0

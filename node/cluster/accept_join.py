@@ -48,8 +48,9 @@ class PeerInfo(msgspec.Struct):
 
 
 class JoinResponse(msgspec.Struct):
-    """Response to a join request: the cluster's ID and epoch, the new member ID, the cluster key pair
-    and the members.
+    """The cluster's response to a server's join request.
+
+    It has the cluster's ID and epoch, the new member ID, the cluster key pair and the existing members.
     """
 
     cluster: str

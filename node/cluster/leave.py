@@ -29,7 +29,10 @@ _REMOVAL_TIMEOUT = 3.0
 
 
 class _ResetIntent(msgspec.Struct):
-    """Intent record showing that this member had no data of its own and has begun removing its pools."""
+    """Crash recovery record showing that a removed member has begun to remove its storage pools.
+
+    It is written only if the member had no data of its own.
+    """
 
 
 class ClusterLeave:
@@ -101,8 +104,9 @@ class ClusterLeave:
             await self._become_standalone()
 
     async def _local_data(self) -> list[str]:
-        """Return this member's containers, custom volumes and orphaned volumes, and its pools that
-        cannot be scanned.
+        """List the data that exists only on this member and so prevents a reset to an empty server.
+
+        This covers containers, custom volumes, orphaned volumes, and pools that cannot be scanned.
         """
         node, view = self._node, self._node.store.view()
         found = [record.name for _id, record in view.all(CONTAINERS) if record.member == node.member]
@@ -115,7 +119,10 @@ class ClusterLeave:
 
     @property
     def _membership(self) -> str:
-        """Key for this membership, so that an intent record left by a crash does not apply to a later one."""
+        """The cluster ID and member ID, combined as the key of the crash recovery record for leaving.
+
+        A record left by a crash therefore does not apply to a later membership.
+        """
         return f"{self._node.log.identity.cluster}-{self._node.member}"
 
     async def _reset(self) -> None:

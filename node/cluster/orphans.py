@@ -203,8 +203,10 @@ class Orphans:
         return id
 
     def _parent_container_id(self, tx: Tx, found: _Orphan) -> str:
-        """Return the ID of an orphaned snapshot's container, or raise NodeError if it is not on the same member and
-        pool.
+        """Return the ID of the container to which an orphaned snapshot belongs.
+
+        Raises:
+            NodeError: This member has no such container in the snapshot's pool.
         """
         name = found.volume.name.partition("/")[0]
         id = tx.find(KIND, name)
@@ -215,8 +217,9 @@ class Orphans:
 
 
 def _check_not_reserved(view: View, found: _Orphan) -> None:
-    """Raise NodeError if a volume may belong to an unfinished rename or move, here or on another member of a shared
-    pool.
+    """Raise NodeError if an apparently orphaned volume may belong to an unfinished rename or move.
+
+    In a shared pool, that operation may be running on another member.
     """
     name, is_custom = found.volume.name.partition("/")[0], found.volume.kind is Kind.CUSTOM
     if name_reservations.is_reserved(view, name) if is_custom else container_name_reservations.is_reserved(view, name):

@@ -82,7 +82,7 @@ def kept_databases(directory: Path) -> dict[int, Path]:
 
 
 class RaftSupervisor:
-    """Manages this member's current Raft session and its replacement.
+    """Runs this member's Raft node, and replaces its database on a join, leave or recovery.
 
     The current database is in `raft/`, and an incoming or outgoing one is in `raft.new/`. They are exchanged in one
     atomic rename, so `raft/` is always a complete database after a crash.
@@ -128,30 +128,36 @@ class RaftSupervisor:
     async def start_resync(
         self, identity: Identity, others: Iterable[int], *, term: int, index: int, dial: Dial
     ) -> RaftSession:
-        """Start a session that receives this member's Raft log again from the other members."""
+        """Start a Raft node that fetches this member's lost Raft log from the other members."""
         shutil.rmtree(self._other, ignore_errors=True)
         return await self._started(RaftNode.rejoin(self._other, identity, others, term=term, index=index, dial=dial))
 
     async def replace_lost(self, session: RaftSession, kept: str) -> None:
-        """Make a session current in place of a database that could not be opened, which is kept under
-        the name `kept`.
+        """Replace a database that could not be opened with the resynchronized database of `session`.
+
+        Args:
+            kept: Name of the directory in which the old database is kept.
         """
         exchange(self._store, self._other)
         self.current = session
         self._put_aside(kept)
 
     async def start_join(self, cluster: str, epoch: int, member: int, dial: Dial) -> RaftSession:
-        """Start a session, next to the current one, that receives the Raft log of the cluster being joined."""
+        """Start a second Raft node that receives the Raft log of the cluster that this server is joining."""
         shutil.rmtree(self._other, ignore_errors=True)
         return await self._started(RaftNode.join(self._other, cluster=cluster, epoch=epoch, member=member, dial=dial))
 
     async def start_standalone(self, own: KeyPair, addresses: Mapping[str, str]) -> RaftSession:
-        """Start a session, next to the current one, on a new single-member database with the given address settings."""
+        """Start a second Raft node on a new single-member database with the given address settings."""
         shutil.rmtree(self._other, ignore_errors=True)
         return await self._started(self._create(self._other, own, addresses))
 
     async def start_from(self, make: Callable[[Path], None]) -> RaftSession:
-        """Start a session on a database that `make`, run in a worker thread, writes into the directory passed to it."""
+        """Start a second Raft node on a new database that the callback `make` creates.
+
+        Args:
+            make: Writes the database into the directory passed to it. It runs in a worker thread.
+        """
         shutil.rmtree(self._other, ignore_errors=True)
         try:
             await trio.to_thread.run_sync(make, self._other)
@@ -166,14 +172,17 @@ class RaftSupervisor:
         sync_directory(self._store)
 
     async def adopt(self, session: RaftSession) -> None:
-        """Make a session current. The previous database stays in `raft.new/` until it is deleted or set aside."""
+        """Switch this member to the Raft node and database of `session`, and stop the previous Raft node.
+
+        The previous database stays in `raft.new/` until it is deleted or set aside.
+        """
         exchange(self._store, self._other)
         before, self.current = self.current, session
         with trio.CancelScope(shield=True):  # The caller must learn that the databases were exchanged.
             await before.stop()
 
     async def revert(self) -> RaftNode:
-        """Roll back `adopt` by reopening the previous database."""
+        """Switch back to the previous Raft database, undoing `adopt`, and return its restarted Raft node."""
         # Keep the swap even if the sync fails: the next start must find the previous database.
         swap(self._store, self._other)
         sync_directory(self._store.parent)
@@ -187,15 +196,15 @@ class RaftSupervisor:
         self.current.start_tasks(self.tasks)
 
     async def discard(self, session: RaftSession) -> None:
-        """Stop a session that never became current, and delete its database."""
+        """Stop a replacement Raft node that this member never switched to, and delete its database."""
         await session.stop()
         self.delete_inactive()
 
     def keep_previous(self, epoch: int) -> Path:
-        """Set aside the database that preceded an epoch instead of deleting it, and return its new path.
+        """Keep the replaced Raft database as `raft.before-epoch-N` instead of deleting it. Return its path.
 
-        Its number is higher than those of all kept databases, because epochs restart in a new cluster and after a
-        database loss.
+        N is at least `epoch`, and higher than the numbers of all kept databases, because epochs restart in a new
+        cluster and after a database loss.
         """
         last = max(kept_databases(self._store.parent), default=0)
         return self._put_aside(f"{KEPT_PREFIX}{max(epoch, last + 1)}")

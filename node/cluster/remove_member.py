@@ -71,8 +71,10 @@ class MemberRemovals:
         return await self._node.store.transact(rule, requestor=requestor, request="remove member")
 
     async def abort_join(self, number: int) -> bool:
-        """Discard a failed join. Return True if the join had in fact succeeded, in which case the server stays a
-        member.
+        """Discard the records of a server's failed join, unless the join has in fact succeeded.
+
+        Returns:
+            True if the join succeeded, in which case the server stays a member.
         """
 
         def rule(tx: Tx) -> bool:

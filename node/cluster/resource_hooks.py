@@ -100,11 +100,11 @@ def _source(pool: Pool, member: int) -> str:
 
 
 def drop_in_progress(tx: Tx, member: int) -> None:
-    """Delete the records of objects that the sole member was creating or deleting, and roll back its moves.
+    """Delete the records of partly created or deleted objects, and roll back unfinished container moves.
 
-    This is for a restored backup, or a database older than its host. Those operations have since ended with an unknown
-    outcome. Crash recovery would treat them as interrupted, and delete whatever data has the name by now. Without a
-    record, that data is listed as orphaned instead.
+    This is for a restored backup, or a database older than its host, in which `member` is the only member. Those
+    operations have since ended with an unknown outcome. Crash recovery would treat them as interrupted, and delete
+    whatever data has the name by now. Without a record, that data is listed as orphaned instead.
     """
     _drop_containers(tx, member)
     for id, _pool in list(tx.all(POOLS)):

@@ -139,7 +139,10 @@ class Resync:
         return session.log
 
     async def _fetch(self) -> RaftSession | None:
-        """Return a Raft session that has caught up, or None if it learns that the cluster has excluded this member."""
+        """Fetch the Raft log from the other members, and return the Raft session once it has caught up.
+
+        Returns None if the cluster turns out to have excluded this member.
+        """
         start = self._start = await self._get_start_position()
         others = [one.number for one in start.members]
         session = self._session = await self._sessions.start_resync(
@@ -157,10 +160,10 @@ class Resync:
         return None
 
     async def _get_start_position(self) -> ResyncResponse:
-        """Ask all members to record the loss, and return a response whose sender the other responders list as a member.
+        """Report this member's database loss to all members, and return the Raft position to resync from.
 
-        A member in the saved list may have been removed since. Responses are kept across rounds, so a malicious server
-        gains nothing by waiting.
+        A response is used only if the other responders list its sender as a member, because a member in the saved list
+        may have been removed since. Responses are kept across rounds, so a malicious server gains nothing by waiting.
         """
         while True:
             async with trio.open_nursery() as nursery:
@@ -178,7 +181,10 @@ class Resync:
             await trio.sleep(RETRY_INTERVAL)
 
     def _is_undisputed(self, other: PeerInfo) -> bool:
-        """Return whether all other responders list a member, by ID or by key, since a rejoined member has a new ID."""
+        """Return whether every other member that responded confirms that `other` is still a cluster member.
+
+        Members are matched by ID or by key, since a rejoined member has a new ID.
+        """
         return all(
             start and any(one.number == other.number or one.fingerprint == other.fingerprint for one in start.members)
             for number, start in self._responses.items()
@@ -198,7 +204,11 @@ class Resync:
         self._last_warning[other.number] = message
 
     async def _request(self, other: PeerInfo) -> ResyncResponse | None:
-        """Get this member's fencing token, lost with the database, from another member and report the loss with it."""
+        """Report this member's database loss to another member, and return the resynchronization parameters.
+
+        The report needs this member's fencing token. That was lost with the database, so it is first fetched from the
+        other member. Returns None if this server was removed.
+        """
         start = await self._report_loss(other, "unknown")
         while isinstance(
             start, str
@@ -223,7 +233,10 @@ class Resync:
         return await dial_raft(self._directory, partial(self._resolve_member, number))
 
     def _resolve_member(self, number: int) -> tuple[str, set[str]]:
-        """Return a member's address and accepted fingerprints, from the response until the database has caught up."""
+        """Return a member's address and accepted certificate fingerprints during a resynchronization.
+
+        They come from the resynchronization response until the database has caught up.
+        """
         state = self._session.log.state if self._session else State()
         view = View(state if state.index >= self._start.index else State())
         return resolve_member(view, self._start.members, self._cluster_certificate, number)

@@ -126,7 +126,11 @@ def _touch(tx: Tx, number: int) -> None:
 
 
 def _apply_vote_change(tx: Tx, change: membership.VoteChange, planned_on: dict[str, Member]) -> None:
-    """Promote or demote a member, unless any member record has changed since the plan, which may then be unsafe."""
+    """Promote a member to Raft voter or demote it, unless the member records have changed since planning.
+
+    Args:
+        planned_on: The member records on which the change was planned. With any other records, it may be unsafe.
+    """
     if dict(tx.all(MEMBERS)) == planned_on:
         id = str(change.member)
         tx.put(MEMBERS, id, msgspec.structs.replace(planned_on[id], voter=change.voter))

@@ -24,7 +24,12 @@ def participating_member_ids(view: View) -> list[int]:
 
 
 def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config: Mapping[str, str]) -> None:
-    """Define a pending resource on one member, as `--target` does. `fresh` is stored if the resource is new."""
+    """Define a pending network or storage pool on one member, as `--target` does.
+
+    Args:
+        fresh: The record to store if no member has defined the resource yet.
+        config: The member-specific configuration.
+    """
     for key in sorted(config):
         if (declared := resource_type.keys.find(key)) is None or not declared.member:
             raise NodeError(f"Config key '{key}' may not be used as node-specific key")
@@ -41,7 +46,7 @@ def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config
 
 
 def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, me: int) -> str:
-    """Begin creating a resource on all members, and return its ID.
+    """Begin creating a network or storage pool on all members, and return its ID.
 
     The resource is either new or already defined on every member. `fresh.config` may contain member-specific keys only
     if there is a single member.
@@ -83,7 +88,7 @@ def _name(resource_type: ResourceType[D], tx: Tx, name: str) -> str:
 
 
 def report(resource_type: ResourceType[D], tx: Tx, id: str, member: int, part: MemberState) -> None:
-    """Record a member's result for a resource.
+    """Record whether a member succeeded in applying a network or storage pool.
 
     Does nothing if the resource is gone or the state is unchanged. A result for an older version is ignored, since
     another report will follow.
@@ -96,9 +101,12 @@ def report(resource_type: ResourceType[D], tx: Tx, id: str, member: int, part: M
 
 
 def finalize(resource_type: ResourceType[D], tx: Tx, id: str, reachable: Collection[int]) -> dict[str, str]:
-    """Finalize a creation or update, rolling it back if a member failed. Return the failure reasons by member name.
+    """Complete the creation or update of a network or storage pool, or roll it back if a member failed.
 
     Unreachable members and members that have not reported are ignored.
+
+    Returns:
+        The failure reasons by member name.
     """
     record = tx.get(resource_type.table, id)
     if record is None or not is_unfinished(record) or record.phase == "deleting":
@@ -114,12 +122,12 @@ def finalize(resource_type: ResourceType[D], tx: Tx, id: str, reachable: Collect
 
 
 def is_unfinished(record: D) -> bool:
-    """Return whether a resource has a creation, update or deletion that is not finalized yet."""
+    """Return whether a network or storage pool has a creation, update or deletion in progress."""
     return record.phase in ("creating", "deleting") or record.replaced is not None
 
 
 def _restored(record: D, before: PreviousConfig) -> D:
-    """Return a resource with its previous settings restored as a new version for members to apply."""
+    """Return a network or pool record with its previous settings, as a new version for members to apply."""
     parts = {
         number: msgspec.structs.replace(part, config=before.own.get(number, part.config))
         for number, part in record.parts.items()
@@ -135,7 +143,7 @@ def _restored(record: D, before: PreviousConfig) -> D:
 
 
 def failures(record: D, view: View, member_ids: Collection[int]) -> dict[str, str]:
-    """Return the reasons why the given members failed to apply a resource's latest version, by member name."""
+    """Return, by member name, why the given members failed to apply a network's or pool's latest version."""
     return {
         name_of(view, int(number)): part.reason
         for number, part in sorted(record.parts.items())
@@ -144,14 +152,14 @@ def failures(record: D, view: View, member_ids: Collection[int]) -> dict[str, st
 
 
 def is_reported(record: D, member_ids: Collection[int]) -> bool:
-    """Return whether all the given members have reported a result for a resource's latest version."""
+    """Return whether all the given members have reported a result for a network's or pool's last version."""
     return all(record.member_state(number).seen == record.version for number in member_ids)
 
 
 def update(
     resource_type: ResourceType[D], tx: Tx, id: str, description: str, config: Mapping[str, str], needs_apply: bool
 ) -> None:
-    """Replace a resource's description and cluster-wide configuration.
+    """Replace the description and cluster-wide configuration of a network or storage pool.
 
     Args:
         needs_apply: Members must apply the change, and `finalize` must be called afterwards.
@@ -180,7 +188,7 @@ def update(
 
 
 def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
-    """Mark a resource for removal on every member, and free its name immediately.
+    """Mark a network or storage pool for removal on every member, and free its name immediately.
 
     A resource that was only defined is deleted at once.
     """
@@ -198,9 +206,9 @@ def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
 
 
 def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: int | None) -> None:
-    """Remove a member's status from a network or pool, together with the status of former members.
+    """Record that a member has removed a network or storage pool that is being deleted.
 
-    The record is deleted when no member state remains.
+    This drops the state of that member and of former members. The record is deleted when no member state remains.
     """
     record = tx.get(resource_type.table, id)
     if record is None or record.phase != "deleting":
@@ -220,7 +228,7 @@ def locations(record: D, view: View) -> list[str]:
 
 
 def status(record: D) -> str:
-    """Return a resource's API status: `Pending`, `Created`, or `Orphans` if it is errored or being deleted."""
+    """Return a network's or pool's API status: `Pending`, `Created`, or `Unknown` if errored or deleting."""
     if record.phase in ("defined", "creating"):
         return "Pending"
     errored = any(part.state == "errored" for part in record.parts.values())
@@ -231,14 +239,18 @@ def status(record: D) -> str:
 
 
 def required_for_join(resource_type: ResourceType[D], view: View) -> dict[str, D]:
-    """Return the resources that a joining member must have, by name."""
+    """Return the networks or storage pools that a joining member must have, by name."""
     return {
         record.name: record for _id, record in view.all(resource_type.table) if record.phase in ("creating", "created")
     }
 
 
 def add_member(resource_type: ResourceType[D], tx: Tx, number: int, values: Callable[[str], Mapping[str, str]]) -> None:
-    """Add a joining member's state to every resource. `values` returns its member-specific keys by resource name."""
+    """Add a joining member's state to every network or every storage pool.
+
+    Args:
+        values: Returns the member-specific keys, given the name of a network or pool.
+    """
     for id, record in list(tx.all(resource_type.table)):
         if record.phase in ("creating", "created"):
             config = without_empty(values(record.name))
@@ -248,7 +260,10 @@ def add_member(resource_type: ResourceType[D], tx: Tx, number: int, values: Call
 
 
 def remove_member(resource_type: ResourceType[D], tx: Tx, number: int) -> None:
-    """Drop a removed member's state from every resource, and delete those that were waiting only for that member."""
+    """Drop a removed member's state from every network or every storage pool.
+
+    Records whose deletion was waiting only for that member are deleted.
+    """
     for id, record in list(tx.all(resource_type.table)):
         parts = {one: part for one, part in record.parts.items() if one != str(number)}
         if not parts and record.phase == "deleting":

@@ -84,7 +84,10 @@ class ResourceReconciler(ABC, Generic[D]):
         return [id for id, _record in sorted(found, key=lambda item: item[1].phase != "deleting")]
 
     async def reconcile(self, id: str) -> None:
-        """Make this host match one resource's record and report the result. Raises if it still does not match."""
+        """Create, update or remove a network or pool on this host to match its record, and record the result.
+
+        Raises if the host still does not match the record.
+        """
         async with self._node.locks.hold(f"{self._resource_type.kind}:{id}", "reconcile"):
             await self._reconcile(id)
 
@@ -124,7 +127,7 @@ class ResourceReconciler(ABC, Generic[D]):
         await self._report(id, MemberState(state="created", config=config, seen=record.version))
 
     def _check_name_released(self, id: str, record: D) -> None:
-        """Raise DriverError while a deleted resource with the same name still exists on this member."""
+        """Raise DriverError while a deleted network or pool with the same name still exists on this member."""
         for other, old in self._node.store.view().all(self._resource_type.table):
             if other != id and old.name == record.name and str(self._node.member) in old.parts:
                 raise DriverError(f"the deleted {self._resource_type.kind} {record.name} is still being removed")
@@ -145,7 +148,7 @@ class ResourceReconciler(ABC, Generic[D]):
         await self._write(request, lambda tx: db.drop_member_state(self._resource_type, tx, id, me))
 
     async def _is_removal_confirmed(self, id: str) -> bool:
-        """Return, after a read barrier, whether this member must still remove a resource.
+        """Return whether this member must still remove a network or pool, according to an up-to-date read.
 
         A stale database may show a deletion that has already completed, after which a newer resource took its place.
         """
@@ -192,7 +195,10 @@ class ResourceReconciler(ABC, Generic[D]):
         self._raise_failures(failed)
 
     async def _await_and_finalize(self, id: str, request: str, limit: float) -> dict[str, str]:
-        """Wait for the members, finalize the change, and return the failure reasons by member name.
+        """Wait for the members to apply a network or pool change, then confirm it or roll it back.
+
+        Returns:
+            The failure reasons by member name.
 
         Raises:
             NodeError: The resource has changed in the meantime. The leader finalizes for a partitioned member, and the
@@ -220,7 +226,7 @@ class ResourceReconciler(ABC, Generic[D]):
 
     @asynccontextmanager
     async def idempotent(self, name: str, change: Callable[[Tx], object] | None = None) -> AsyncIterator[None]:
-        """Wrap a creation or update that a client may repeat with the same request ID.
+        """Handle a client's retry of a network or pool creation or update that has the same request ID.
 
         A committed transaction means only that the operation has started. AlreadyDone is therefore propagated only once
         the result is applied, and becomes NodeError otherwise.
@@ -313,10 +319,10 @@ class ResourceReconciler(ABC, Generic[D]):
         return None
 
     async def finalize_abandoned(self, raft: RaftNode) -> None:
-        """On the leader, finalize changes whose requesting member has gone offline. Runs until cancelled.
+        """On the leader, complete or roll back network or pool changes whose requesting member went offline.
 
-        A change that is found twice with nothing left to wait for has no live request. A timer is used because nothing
-        signals that a member will not return.
+        Runs until cancelled. A change that is found twice with nothing left to wait for has no live request. A timer is
+        used because nothing signals that a member will not return.
         """
         since: dict[tuple[str, int], float] = {}
         before: set[tuple[str, int]] = set()
@@ -332,9 +338,9 @@ class ResourceReconciler(ABC, Generic[D]):
             before = due
 
     def _may_be_awaited(self, record: D, seconds: float) -> bool:
-        """Return whether a request may still be waiting for a slow member.
+        """Return whether an API request may still be waiting for members to apply a network or pool change.
 
-        Finalizing too early would report that member's failure as a success.
+        Finalizing too early would report a slow member's failure as a success.
         """
         return record.phase != "deleting" and seconds < LOCAL_TIMEOUT and not db.is_reported(record, self._reachable())
 
@@ -354,12 +360,18 @@ class ResourceReconciler(ABC, Generic[D]):
     # Cluster membership changes
 
     def definitions(self, view: View | None = None) -> dict[str, tuple[str, dict[str, str]]]:
-        """Return (driver, cluster-wide configuration) by name for the resources that a joining member must have."""
+        """Return the networks or pools that a joining member must have, as {name: (driver, configuration)}.
+
+        The configuration has only the cluster-wide keys.
+        """
         found = db.required_for_join(self._resource_type, view or self._node.store.view())
         return {name: (getattr(record, "driver", ""), dict(record.config)) for name, record in found.items()}
 
     def member_keys(self, view: View) -> Iterator[tuple[str, str]]:
-        """Yield (resource name, key) for each member-specific key that this member has and a joining member may set."""
+        """Yield (network or pool name, key) for each member-specific key that a joining member may set.
+
+        These are the member-specific keys that this member has, except for `volatile.*`.
+        """
         for name, record in sorted(db.required_for_join(self._resource_type, view).items()):
             for key in sorted(record.member_state(self._node.member).config):
                 if not key.startswith("volatile."):
@@ -370,7 +382,7 @@ class ResourceReconciler(ABC, Generic[D]):
         db.add_member(self._resource_type, tx, number, lambda name: member_values(joiner, self.entity, name))
 
     def check_removable(self, view: View, number: int) -> None:
-        """Allow any member's removal: the other members have the same resources."""
+        """Do nothing: networks and pools never prevent a member's removal, since every member has them."""
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Delete a removed member's state from every resource."""

@@ -206,9 +206,10 @@ def _rows(one: HistoryEntry, query: HistoryQuery) -> list[Entry]:
 
 
 def _former_ids(segments: Iterable[list[Chunk]], names: frozenset[tuple[str, str, str]]) -> frozenset[str]:
-    """Return the IDs of all objects that had one of these names, including deleted and renamed ones.
+    """Search the history for the IDs of all objects that have ever had a name listed in `names`.
 
-    Most transactions refer to an object only by its ID, and the database no longer has the ID of a deleted object.
+    This includes deleted and renamed objects. Most transactions refer to an object only by its ID, and the database no
+    longer has the ID of a deleted object.
     """
     if not names:
         return frozenset()

@@ -137,10 +137,10 @@ def failure_reason(error: Exception) -> str:
 
 
 async def _context(pin: str) -> ssl.SSLContext:
-    """Return a TLS client context that verifies against the system CAs, or not at all if there is a pin.
+    """Return a TLS client context that verifies servers against the system CAs, unless `pin` is set.
 
-    The caller checks a pin after the handshake. The system CAs are loaded in a thread, because there are hundreds of
-    them.
+    With a pinned certificate fingerprint, the context verifies nothing, and the caller checks the fingerprint after the
+    handshake. The system CAs are loaded in a thread, because there are hundreds of them.
     """
     if not pin:
         context = await trio.to_thread.run_sync(ssl.create_default_context)

@@ -42,9 +42,9 @@ class _Buffer(ReceiveBuffer):
         return lines
 
     def maybe_extract_next_line(self) -> bytearray | None:
-        """Return the next chunk header line, or None.
+        """Return the next chunk header line of a chunked HTTP body, or None if it is incomplete.
 
-        Embedded line feeds are rejected: they are as slow as `_ILLEGAL`.
+        Embedded line feeds are rejected here, because h11 would take quadratic time to reject them.
         """
         line = super().maybe_extract_next_line()
         if line is not None and line.count(b"\n") > 1:

@@ -20,7 +20,10 @@ _ORIGIN = httpcore.Origin(b"http", b"server", 80)
 
 
 class _NetworkStream(httpcore.AsyncNetworkStream):
-    """A trio stream as httpcore's network stream. Closing it is left to its owner, who may go on to use a tunnel."""
+    """Adapter that lets httpcore read from and write to a trio stream.
+
+    It never closes the stream, because the stream's owner may go on to use it as a proxy tunnel.
+    """
 
     def __init__(self, stream: trio.abc.Stream, read_timeout: float) -> None:
         self._stream = stream

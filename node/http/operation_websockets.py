@@ -1,4 +1,7 @@
-"""Websockets of an operation, which clients connect by secret, and copying between websockets and byte streams."""
+"""The websockets of an operation, each protected by a secret.
+
+Also has helpers that copy data between websockets and byte streams.
+"""
 
 import secrets
 from collections import Counter

@@ -105,7 +105,10 @@ class ImageUpdater:
                     await self._expire(days)
 
     def _update_all(self, nursery: trio.Nursery) -> None:
-        """Start updating all auto-update images, with one task per server so that a slow server delays only its own."""
+        """Start updating all images that have auto-update enabled.
+
+        Each image server gets its own task, so that a slow server delays only its own images.
+        """
         images: dict[str, list[str]] = {}
         for fingerprint, image in db.all_images(self._node.store.view()):
             if image.auto_update and image.update_source is not None:

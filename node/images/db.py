@@ -79,7 +79,9 @@ def check_size(image: Image) -> None:
 
 
 def add(tx: Tx, fingerprint: str, image: Image, member: int) -> None:
-    """Insert an image record and its placement on a member. An image that is being deleted is revived.
+    """Insert an image record, and record that a member has the image's files.
+
+    An image that is being deleted is revived.
 
     Raises:
         AlreadyExists: The image already exists.
@@ -103,7 +105,10 @@ def add_placement(tx: Tx, fingerprint: str, member: int) -> None:
 
 
 def remove_placement(tx: Tx, fingerprint: str, member: int) -> None:
-    """Record that a member no longer has an image's files. A deleted image's record goes with its last placement."""
+    """Record that a member no longer has an image's files.
+
+    If the image is being deleted and no other member has its files, its record is deleted too.
+    """
     if tx.get(PLACEMENTS, str(member), fingerprint) is not None:
         tx.delete(PLACEMENTS, str(member), fingerprint)
     image = tx.get(IMAGES, fingerprint)
@@ -112,7 +117,7 @@ def remove_placement(tx: Tx, fingerprint: str, member: int) -> None:
 
 
 def drop_removed_member(tx: Tx, fingerprint: str, member: int) -> None:
-    """Drop a removed member's placement of an image, and delete the image if that was the only copy."""
+    """Record that a removed member's copy of an image is gone, and delete the image if no copy remains."""
     remove_placement(tx, fingerprint, member)
     if not member_ids(tx, fingerprint) and tx.get(IMAGES, fingerprint) is not None:
         mark_deleting(tx, fingerprint)
@@ -159,7 +164,7 @@ def amend(tx: Tx, fingerprint: str, **options: Unpack[Amendment]) -> None:
 def update_existing(
     tx: Tx, fingerprint: str, wanted: Callable[[Image], Image], server: str, *, updated: bool = False
 ) -> None:
-    """Handle a request to copy from `server` an image that already exists in the cluster.
+    """Update the record of an image that a client asked to copy from `server` but that already exists.
 
     A cached image without aliases becomes permanent, as `wanted` modifies it. An update source on a different server
     would control where the new aliases point next. That source is therefore dropped, or the request is rejected if

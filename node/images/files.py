@@ -27,8 +27,11 @@ _SUFFIX = {"metadata": "", "rootfs": ".rootfs"}
 
 @dataclass(frozen=True)
 class ImageFiles:
-    """The paths of an image: `image` is the unified file or the metadata file, and `rootfs` is set for a
-    split image.
+    """The paths of an image's files on this member.
+
+    Attributes:
+        image: The unified image file, or the metadata file of a split image.
+        rootfs: The root file system of a split image, or None for a unified image.
     """
 
     image: Path
@@ -49,7 +52,10 @@ def files_of(directory: Path, fingerprint: str) -> ImageFiles | None:
 
 
 def remove(directory: Path, fingerprint: str) -> None:
-    """Remove an image's files, starting with the one whose existence marks the image as present."""
+    """Remove an image's files from `directory`.
+
+    The metadata file is removed first, because its existence marks the image as present.
+    """
     for part in PARTS:
         (directory / f"{fingerprint}{_SUFFIX[part]}").unlink(missing_ok=True)
 

@@ -80,12 +80,12 @@ class Images:
             raise NodeError(f"node still has the following images: {', '.join(held)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:
-        """Delete a removed member's image placements, and the images of which it had the only copy."""
+        """Record that a removed member's image copies are gone, and delete images that have no other copy."""
         for fingerprint, _image in list(tx.all(IMAGES)):
             db.drop_removed_member(tx, fingerprint, number)
 
     def orphan_paths(self, view: View) -> list[str]:
-        """Return the paths of the image files on this host that have no placement record."""
+        """Return the paths of the image files on this host that the database does not list for this member."""
         if not self.directory.is_dir():
             return []
         paths = [path for path in self.directory.iterdir() if not path.name.startswith(".")]
@@ -187,8 +187,9 @@ class Images:
         return is_new
 
     def _publish_files(self, incoming: IncomingImage) -> ImageFiles:
-        """Rename received files to their final names, with an intent record that stays until their placement is
-        recorded.
+        """Rename a received image's files to their final names, after writing a crash recovery record.
+
+        The record stays until the database shows that this member has the image.
         """
         self._node.local_state.put(_INTENTS, incoming.fingerprint, ImageIntent())
         return incoming.publish()
@@ -217,9 +218,9 @@ class Images:
             fetched.set()
 
     def local_files(self, fingerprint: str) -> ImageFiles | None:
-        """Return an image's local files if this member has a placement record for it, otherwise None.
+        """Return an image's local files, or None unless the database shows that this member has the image.
 
-        Files without a placement may be in the process of being removed.
+        Files that the database does not list may be in the process of being removed.
         """
         if self._node.member in db.member_ids(self._node.store.view(), fingerprint):
             return files_of(self.directory, fingerprint)
@@ -326,7 +327,7 @@ class Images:
         return [fingerprint for fingerprint, _image in self._node.store.view().all(IMAGES)]
 
     async def reconcile(self, fingerprint: str) -> None:
-        """If an image has been deleted, remove its local files and this member's placement record."""
+        """If an image has been deleted, remove its local files and record that this member has no copy."""
         if not self._is_deleted(fingerprint):
             return
         # A stale database may not show that the previous daemon process imported it again.

@@ -19,7 +19,7 @@ _CLAIMS = "ip"
 
 
 def nics_needing_addresses(found: Expanded) -> Iterator[tuple[used_by.Nic, list[str]]]:
-    """Yield each NIC that needs an allocation, with the address keys that it lacks."""
+    """Yield each bridged NIC that has IP filtering but no static address, with its unset address keys."""
     for nic in used_by.nics_of(found):
         device = found.devices[nic.device]
         keys = [key for key, switch in IP_FILTERS.items() if is_true(device.get(switch)) and not device.get(key)]
@@ -28,7 +28,7 @@ def nics_needing_addresses(found: Expanded) -> Iterator[tuple[used_by.Nic, list[
 
 
 def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool) -> None:
-    """Give a container the addresses that it lacks, and replace those that have become unusable.
+    """Allocate IP addresses to a container's IP-filtered NICs, replacing any that became unusable.
 
     Args:
         servers: The DHCP servers of the container's managed networks on this member, by name.
@@ -76,7 +76,11 @@ def _claim_names(allocations: Mapping[str, Allocation]) -> list[str]:
 
 
 def _used_addresses(view: View, own: used_by.Nic, chosen: Mapping[str, Allocation]) -> set[str]:
-    """Return the addresses that other NICs have on the network of a NIC, including those `chosen` just now."""
+    """Return the IP addresses that other NICs use on the same network as the NIC `own`.
+
+    Args:
+        chosen: Allocations just made for the same container, which are not stored yet.
+    """
     taken: set[str] = set()
     for id, _container in view.all(CONTAINERS):
         found = expand(view, id)

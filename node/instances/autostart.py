@@ -43,9 +43,12 @@ class Autostart:
         self._queued: set[str] = set()
 
     async def start_containers(self, chosen: Callable[[str], bool]) -> None:
-        """Start the autostart containers accepted by `chosen`, in priority order.
+        """Start this member's autostart containers in `boot.autostart.priority` order.
 
         Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped.
+
+        Args:
+            chosen: Called with a container ID. Returns whether to consider that container.
         """
         lifecycle, view = self._containers, self._node.store.view()
         mine = [id for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
@@ -96,7 +99,10 @@ class Autostart:
                     nursery.start_soon(self._stop_and_log_errors, found)
 
     async def _stop_all_without_database(self) -> None:
-        """Stop all running containers in parallel without updating the database, which is too old to identify them."""
+        """Stop all running containers in parallel, without recording their state in the database.
+
+        Used when the database is older than the host's state and so cannot identify the containers.
+        """
         async with trio.open_nursery() as nursery:
             for running in (await self._containers.runner.driver.find_all()).values():
                 nursery.start_soon(_shut_down, running)

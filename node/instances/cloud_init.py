@@ -24,7 +24,7 @@ Devices = Mapping[str, Mapping[str, str]]
 
 
 def new_id() -> dict[str, str]:
-    """Return the volatile key with a new cloud-init instance ID."""
+    """Generate a cloud-init instance ID and return it as a `volatile.cloud-init.instance-id` entry."""
     return {INSTANCE_ID: str(uuid.uuid4())}
 
 
@@ -37,7 +37,10 @@ def instance_id(container: Expanded) -> str:
 
 
 def differs(container: Expanded, config: Mapping[str, str], devices: Devices) -> bool:
-    """Return whether cloud-init would act differently on another expanded configuration of a container."""
+    """Return whether `config` and `devices` would change a container's cloud-init keys or NIC names.
+
+    Both arguments must be expanded, that is, include the values from profiles.
+    """
     if any(container.config.get(key) != config.get(key) for key in _KEYS):
         return True
     return _interface_names(container, container.devices) != _interface_names(container, devices)

@@ -266,7 +266,7 @@ def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
 
 
 def _without_deleted_profiles(view: View, container: Container) -> Container:
-    """Return a container without references to profiles that have been deleted, making sure it keeps a root disk."""
+    """Return a container record without its deleted profiles, making sure that it keeps a root disk."""
     left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
     expanded = overlay(list(left.values()), {}, container.devices)[1]
     devices = snapshot_db.with_root_pool(container.devices, expanded, container.pool)
@@ -274,7 +274,10 @@ def _without_deleted_profiles(view: View, container: Container) -> Container:
 
 
 def _revert_changed_keys(old: Mapping[str, Any], new: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `now` with the keys that differ between `old` and `new` reset to their `old` values."""
+    """Undo the change from `old` to `new` in a copy of the current mapping `now`.
+
+    Keys that the change did not touch keep their current values.
+    """
     sources = {key: now if old.get(key) == new.get(key) else old for key in {**old, **now}}
     return {key: source[key] for key, source in sources.items() if key in source}
 

@@ -113,10 +113,14 @@ class DeviceDriver(Protocol):
         """Clean up the devices of an instance that has exited."""
 
     def clean(self, name: str) -> None:
-        """Remove the host-side device resources of a stopped instance. This call blocks."""
+        """Remove the host-side device resources of the stopped instance `name`. This call blocks."""
 
     def clean_all(self, running: Collection[str]) -> set[str]:
-        """Call `clean` for all instances not named in `running`, and return those whose start was interrupted."""
+        """Remove the host-side device resources of all instances that are not named in `running`.
+
+        Returns:
+            The instances whose start was interrupted.
+        """
 
 
 class CheckpointDriver(Protocol):
@@ -126,18 +130,24 @@ class CheckpointDriver(Protocol):
         """Return whether this host can create and restore checkpoints."""
 
     def require(self, message: str) -> None:
-        """Raise NodeError, starting with `message`, unless `is_available`."""
+        """Raise NodeError, starting with `message`, if this host cannot create and restore checkpoints."""
 
     async def can_predump(self, config: Mapping[str, str]) -> bool:
         """Return whether an instance's configuration asks for memory pre-dumps, and the host supports them."""
 
     async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
-        """Save a running instance's memory in rounds ahead of `checkpointed`. Return the pages written per round."""
+        """Pre-dump a running instance's memory in rounds before its final checkpoint.
+
+        Returns:
+            The number of pages written in each round.
+        """
 
     def checkpointed(
         self, id: str, live: ContainerHandle, *, stop: bool, predumps: Sequence[int] = (), directory: Path | None = None
     ) -> AbstractAsyncContextManager[None]:
-        """Checkpoint an instance and keep it frozen during the block. It then resumes, and the checkpoint is deleted.
+        """Checkpoint an instance and keep it frozen for the duration of the `async with` block.
+
+        Afterwards the instance resumes and the checkpoint is deleted.
 
         Args:
             stop: Stop the instance instead, and keep the checkpoint. The caller must then call `clear_intent`.
@@ -156,13 +166,17 @@ class CheckpointDriver(Protocol):
         """
 
     def abort_restore(self, id: str) -> bool:
-        """Abort a restore, which fails the start. Return False if none is in progress."""
+        """Abort an instance's checkpoint restore, so that its start fails.
+
+        Returns:
+            False if no restore is in progress.
+        """
 
     async def delete(self, id: str) -> None:
         """Delete an instance's checkpoint, if it has one."""
 
     def clear_intent(self, id: str) -> None:
-        """Delete the intent record of a checkpoint, once its outcome is in the database."""
+        """Delete a checkpoint's crash recovery record, once the checkpoint's outcome is in the database."""
 
     async def recover(self, running: Collection[str]) -> None:
         """Complete stateful stops that a daemon crash interrupted, and delete partial checkpoints."""

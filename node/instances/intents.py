@@ -20,9 +20,10 @@ VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkp
 
 
 class VolumeIntent(msgspec.Struct):
-    """Intent to `create`, `resize` or `rename` a container's root volume.
+    """Crash recovery record for creating, resizing or renaming a container's root volume.
 
     Attributes:
+        work: `create`, `resize` or `rename`.
         new: New name, for a rename.
         snapshots: Snapshots that are created together with the volume.
     """
@@ -47,7 +48,7 @@ class CheckpointIntent(msgspec.Struct):
 
 
 class SnapshotIntent(msgspec.Struct):
-    """Intent to rename or restore a snapshot, keyed by snapshot ID.
+    """Crash recovery record for renaming or restoring a snapshot, keyed by snapshot ID.
 
     Attributes:
         work: `start` means that a restore has completed or been rolled back, and only the restart remains.
@@ -89,9 +90,10 @@ def containers_with_intents(notes: LocalState) -> set[str]:
 
 
 def drop_taken_over_intents(notes: LocalState, view: View, member: int) -> None:
-    """Drop the intents of containers that another member took over while this one was offline.
+    """Delete the crash recovery records of containers taken over while this member was offline.
 
-    Their volumes have changed since. Move and checkpoint intents are kept, because their data is on this host.
+    The containers' volumes have changed since. Move and checkpoint records are kept, because their data is on this
+    host.
     """
     begun = [(kind, id, id) for kind in (VOLUMES, SHIFTS) for id in notes.names(kind)]
     begun += [(SNAPSHOTS, id, intent.container) for id, intent in notes.all(SNAPSHOTS, SnapshotIntent)]
@@ -130,7 +132,9 @@ def check_no_pending_shift(notes: LocalState, id: str) -> None:
 
 
 def current(node: Node, id: str) -> Container:
-    """Return the record of a container after its lock was acquired. The previous holder may have changed it.
+    """Return a container's database record, checking that the container is still on this member.
+
+    Call this after acquiring the container's lock, because the previous holder may have changed the record.
 
     Raises:
         NotFound: The container has been deleted.
@@ -143,7 +147,14 @@ def current(node: Node, id: str) -> Container:
 
 
 def readable(node: Node, id: str) -> Container:
-    """Like `current`, for a caller that copies the container's files: also refuse an unfinished ID shift."""
+    """Return a container's database record after checking that its files can be copied.
+
+    The caller must hold the container's lock.
+
+    Raises:
+        NotFound: The container has been deleted.
+        NodeError: The container is on another member now, or a UID/GID shift of its files was interrupted.
+    """
     check_no_pending_shift(node.local_state, id)
     return current(node, id)
 

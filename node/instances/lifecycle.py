@@ -270,10 +270,10 @@ class Lifecycle:
         return self.runner.discovered.is_set() and await self.runner.driver.abort_start(self.runner.reports.name(id))
 
     async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
-        """Stop a container as `stop` does, and start it again.
+        """Stop a container, cleanly or by force, and start it again.
 
-        If the daemon crashes in between, the next daemon process starts the container. An ephemeral container is not
-        deleted.
+        `timeout` and `force` have the same meaning as for `stop`. If the daemon crashes in between, the next daemon
+        process starts the container. An ephemeral container is not deleted.
         """
         force = force or timeout == 0
         live = self._require_running(id, "The container is already stopped")
@@ -364,7 +364,7 @@ class Lifecycle:
             await is_idle.wait()
 
     async def _finish_stop(self, id: str, done: trio.Event) -> None:
-        """Wait for the operation during which a container was killed, then delete the container if it is ephemeral."""
+        """Finish a forced stop: wait for the container's lock, then delete the container if it is ephemeral."""
         try:
             async with self._node.locks.hold(id, "stop"):
                 if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
@@ -496,7 +496,7 @@ class Lifecycle:
             yield
 
     def check_not_pinned(self, id: str) -> None:
-        """Raise NodeError while an operation, such as the export of a running container, reads its snapshots."""
+        """Raise NodeError if an operation, such as an export, is reading a container's snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
             raise _busy_error(reader)
 

@@ -123,7 +123,7 @@ class ContainerManager:
                 db.delete_records(tx, id)
 
     def keep_unknown(self, view: View) -> None:
-        """Drop creation and move intents of containers that are missing from `view`, the incoming database.
+        """Delete the volume and move recovery records of containers that the incoming database `view` lacks.
 
         Otherwise crash recovery would treat those containers as deleted and remove their volumes.
         """
@@ -133,8 +133,10 @@ class ContainerManager:
                     self._node.local_state.delete(kind, id, durably=True)
 
     def give_up(self, before: View) -> None:
-        """Release the MAAS resources of other members' containers that existed in `before` and have been
-        deleted since.
+        """Schedule the removal of the MAAS devices of other members' deleted containers.
+
+        Args:
+            before: An earlier view of the database, in which the containers still existed.
         """
         view = self._node.store.view()
         for id, container in before.all(CONTAINERS):

@@ -36,7 +36,10 @@ class _Size(msgspec.Struct):
 
 
 class ProfileChanges:
-    """Applies profile changes on this member: the root disk size to all containers, the rest to running ones."""
+    """Applies profile changes to the containers on this member.
+
+    A new root disk size is applied to all containers, and other changes only to running containers.
+    """
 
     def __init__(self, node: Node, runner: Runner, data: RootVolumes) -> None:
         self._node = node

@@ -34,7 +34,9 @@ class ContainerReconciler:
         return ["", *(id for id, one in self._node.store.view().all(CONTAINERS) if one.member == self._node.member)]
 
     async def apply(self, id: str) -> None:
-        """Apply a container's record if the container is on this member. Otherwise stop taken-over containers.
+        """Apply the database configuration of a container to its running instance on this member.
+
+        If `id` is not a container of this member, stop all local containers that other members have taken over instead.
 
         Raises:
             DriverError: The change could not be applied on the host.
@@ -76,7 +78,11 @@ class ContainerReconciler:
         return is_named or await self._storage.shared.is_taken_over(pool, name)
 
     def _may_be_taken_over(self, id: str | None) -> bool:
-        """Return whether a container does not belong to this member and did not just leave by a normal move."""
+        """Return whether another member may have taken over a container without a normal move.
+
+        That is so if the container has no record, or belongs to another member and this member has no move in progress
+        for it.
+        """
         container = self._node.store.view().get(CONTAINERS, id) if id else None
         if container is None:
             return True

@@ -62,7 +62,12 @@ class Container(Record, frozen=True):
 
 
 class Allocation(Record, frozen=True):
-    """The addresses chosen for a NIC with an IP filter, by device key (`ipv4.address`), and their network."""
+    """The IP addresses allocated to a NIC that has IP filtering but no static address.
+
+    Attributes:
+        network: Name of the network that the addresses belong to.
+        addresses: Addresses by device key, such as `ipv4.address`.
+    """
 
     network: str = ""
     addresses: dict[str, str] = {}

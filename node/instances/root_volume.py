@@ -49,7 +49,7 @@ class RootVolumes:
         self._runner = runner
 
     def clear_intent(self, id: str) -> None:
-        """Delete a container's volume intent record after the work has completed or been rolled back."""
+        """Delete a root volume's crash recovery record after its operation completed or was rolled back."""
         self._node.local_state.delete(VOLUMES, id)
 
     async def create(self, found: Expanded, origin: ContainerSource) -> tuple[Snapshot, ...]:
@@ -131,9 +131,12 @@ class RootVolumes:
 
     @contextmanager
     def resizing(self, found: Expanded, wanted: Mapping[str, Any]) -> Iterator[None]:
-        """Keep a resize intent record during the block if the update in `wanted` can change the root disk size.
+        """Keep a crash recovery record during the block if a container update may resize the root disk.
 
         The database is updated before the volume, so a crash in between needs recovery.
+
+        Args:
+            wanted: The update, with the new `devices` and `profiles`.
         """
         if (wanted["devices"], wanted["profiles"]) == (found.container.devices, found.profiles):
             yield
@@ -200,7 +203,10 @@ class RootVolumes:
             await fsutil.sync(storage.container_path(pool, name), *paths.values())
 
     async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Container) -> None:
-        """Delete the volumes named `name` from a pool that the container is not in, and restore its symlinks."""
+        """Delete the leftover copy of a container's volumes from `pool`, and restore its symlinks.
+
+        The container itself must be in another pool.
+        """
         await self._storage.delete_container(pool, name, snapshots)
         self._storage.link(container.name, self._storage.container_path(container.pool, container.name))
         self._storage.snapshots.link(container.pool, container.name)

@@ -78,7 +78,7 @@ def check_start(found: Expanded) -> None:
 
 
 def check_restrictions(found: Expanded) -> None:
-    """Raise NodeError if a container has a restriction that would not be enforced."""
+    """Raise NodeError if a container has an unsupported limit or security key that would be ignored."""
     if restrictions := [str(one) for one in find(found.config, found.devices) if one.is_restriction]:
         raise NodeError(
             f'Cannot start container "{found.name}": lxd-node cannot enforce {", ".join(restrictions)}. '

@@ -153,7 +153,7 @@ def check_start(view: View, found: Expanded) -> None:
 
 
 def unserved_addresses(view: View, found: Expanded) -> list[str]:
-    """Return a description of each static address of a container that its network does not hand out."""
+    """Describe each static IP address of a container that neither DHCP nor an IP filter would use."""
     reasons = (
         (name, _unserved(view, found.container.member, nic, key)) for name, nic, key in _static_addresses(found.devices)
     )

@@ -109,7 +109,10 @@ def _is_isolated(config: Mapping[str, str]) -> bool:
 def change_member(
     tx: Tx, id: str, old: int, new: int, host: Range | None, config: Mapping[str, str], volatile: dict[str, str]
 ) -> None:
-    """Release a container's UID/GID range on member `old`, and store its ID map for member `new` in `volatile`."""
+    """Reallocate the UID/GID range of a container that moves from member `old` to member `new`.
+
+    The new ID map is stored in `volatile`.
+    """
     _release_slots(tx, id, old)
     set_idmap(tx, id, new, host, config, volatile)
 
@@ -245,9 +248,10 @@ def _slots(member: int) -> str:
 
 
 def _claim_explicit_range(tx: Tx, id: str, member: int, host: Range, chosen: Range) -> None:
-    """Claim the slots covered by an explicitly chosen ID range, so that they are not allocated to other containers.
+    """Reserve the blocks of host UIDs/GIDs that an explicitly chosen ID range covers for a container.
 
-    Slots that are already claimed stay with their owner. LXD does not check explicit ranges for overlap either.
+    The blocks are then not allocated to other containers. Blocks that are already claimed stay with their owner. LXD
+    does not check explicit ranges for overlap either.
     """
     _release_slots(tx, id, member)
     taken = {int(name) for name in tx.raw_records(CLAIMS.name, _slots(member))}
@@ -259,9 +263,9 @@ def _claim_explicit_range(tx: Tx, id: str, member: int, host: Range, chosen: Ran
 
 
 def _claim_slots(tx: Tx, id: str, member: int, host: Range, size: int) -> int:
-    """Claim enough consecutive free slots for `size` IDs, and return the first host ID.
+    """Reserve `size` consecutive host UIDs/GIDs for an isolated container, and return the first ID.
 
-    Slot 0 is never allocated, because non-isolated containers' maps begin there.
+    IDs are reserved in slots of 65,536. Slot 0 is never allocated, because non-isolated containers' maps begin there.
     """
     _release_slots(tx, id, member)
     taken = {int(name) for name in tx.raw_records(CLAIMS.name, _slots(member))}

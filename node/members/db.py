@@ -35,7 +35,7 @@ def set_cluster_keypair(tx: Tx, pair: KeyPair) -> None:
 
 
 def check_upgraded(needed: Iterable[Member]) -> None:
-    """Check that the given members can cope with a replaced cluster certificate.
+    """Check that the given members run a release that supports replacing the cluster certificate.
 
     Raises:
         Invalid: A member runs the first release, which accepts only one cluster certificate and would be cut off.
@@ -134,10 +134,10 @@ def pins(view: View, found: Member) -> set[str]:
 
 
 def record_start(tx: Tx, number: int, own: KeyPair, version: str) -> Member:
-    """Record a member's daemon start: increment its incarnation and update its version and certificate.
+    """Record a daemon start in the member's database record, and return the updated record.
 
-    A member that crashed just before the last step of its join, or that has resynchronized a lost database, becomes a
-    full member.
+    This increments its incarnation (the count of daemon starts) and updates its version and certificate. A member that
+    crashed just before the last step of its join, or that has resynchronized a lost database, becomes a full member.
     """
     old = _get_member(tx, number)
     new = msgspec.structs.replace(
@@ -270,18 +270,18 @@ def joining(view: View, name: str) -> Member | None:
 
 
 class IncarnationMismatch(Exception):
-    """The member's current incarnation, given as the argument, is not the expected one.
+    """A request named a different daemon run (incarnation) of a member than the one on record.
 
-    This is deliberately not a `NodeError`, which would need a read barrier to confirm it. If that timed out, the member
-    would fail to contradict a removed server.
+    The exception's argument is the current incarnation ID. This is deliberately not a `NodeError`, which would need a
+    read barrier to confirm it. If that timed out, the member would fail to contradict a removed server.
     """
 
 
 def demote_after_data_loss(tx: Tx, number: int, incarnation_id: str | None) -> None:
-    """Demote a member that has lost its database, and with it its Raft vote, until it has resynchronized.
+    """Demote a member that has lost its database to a non-voter, until it has resynchronized.
 
     Raises:
-        IncarnationMismatch: `incarnation_id` is given and is not the member's current incarnation.
+        IncarnationMismatch: `incarnation_id` is given and does not identify the member's latest recorded daemon run.
     """
     known = _get_member(tx, number)
     if incarnation_id not in (None, known.incarnation_id):

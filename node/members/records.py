@@ -67,10 +67,10 @@ class Member(Record, frozen=True):
 
 
 class Cluster(Record, frozen=True):
-    """Database record, at `(cluster, "", "cluster")`, of whether clustering is enabled and of the PEM certificate.
+    """Database record that holds whether clustering is enabled, and the cluster's PEM certificate and key.
 
-    `private_key` is "" until the key pair is first replaced. Until then, a joining server gets the key from the
-    accepting member.
+    It is stored at `(cluster, "", "cluster")`. `private_key` is "" until the key pair is first replaced. Until then, a
+    joining server gets the key from the accepting member.
     """
 
     enabled: bool = False

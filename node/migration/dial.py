@@ -114,7 +114,13 @@ async def connect_operation(
 async def connect_member_operation(
     connect: Callable[[], Awaitable[trio.abc.Stream]], operation: str, secrets: Mapping[str, str]
 ) -> AsyncIterator[ClientWebsockets]:
-    """Connect to the websockets of an operation, given by ID, on the cluster member that `connect` connects to."""
+    """Connect to the websockets of an operation on another cluster member for the duration of the block.
+
+    Args:
+        connect: Opens a connection to that member.
+        operation: ID of the operation.
+        secrets: The secret of each websocket, by name.
+    """
     async with AsyncExitStack() as opened:
         sockets = {}
         for name, secret in secrets.items():

@@ -22,7 +22,7 @@ class FilesystemChannel:
     """Adapts a migration's `fs` websocket to the byte stream that rsync needs, and reports progress.
 
     Args:
-        silence: Idle timeout. The transfer fails after this many seconds without data in either direction.
+        idle_timeout: The transfer fails after this many seconds without data in either direction.
     """
 
     def __init__(

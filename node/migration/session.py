@@ -373,7 +373,7 @@ class Sink:
         return found
 
     async def receive_stream(self, name: str, use: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
-        """Pass the next stream from the source to `use`."""
+        """Receive the next btrfs or block stream of a migration, passing its chunks to the callback `use`."""
         files = FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report)
         await self._run_until_source_fails(partial(use, files.chunks()))
 
@@ -386,8 +386,9 @@ class Sink:
                 nursery.cancel_scope.cancel()
 
     async def _raise_source_error(self) -> None:
-        """Wait for a control message from the source, which during a transfer means failure, and raise
-        it as NodeError.
+        """Wait for the migration source to report a failure, and raise that failure as NodeError.
+
+        During a transfer, any control message from the source means failure.
         """
         result = decode_result(await _binary(self._control))
         raise NodeError(result.message or _ABORTED)

@@ -47,7 +47,7 @@ class NetworkRepairer:
 
     Args:
         running: The started bridges, by name.
-        writing: Lock held by code that deliberately restarts a dnsmasq.
+        dnsmasq_lock: Lock held by code that deliberately restarts a dnsmasq.
         repair: Reapplies the configuration of the named network.
     """
 
@@ -151,7 +151,10 @@ class NetworkRepairer:
         self._last_advice[name] = opening
 
     async def _repair_if_damaged(self, name: str) -> None:
-        """Repair a network once, if it is still damaged under its lock. The change may have been this daemon's own."""
+        """Lock a network, and repair it if its bridge or firewall rules still differ from its configuration.
+
+        The check is repeated under the lock, because the change may have been this daemon's own.
+        """
         id = db.find_id(self._node.store.view(), name)
         async with self._node.locks.hold(f"network:{id}", "repair"), self._dnsmasq_lock:
             interfaces, listing = await trio.to_thread.run_sync(netlink.host_interfaces), await firewall.read()

@@ -116,7 +116,10 @@ def _candidates(found: Expanded, member: int) -> list[_Candidate]:
 
 
 def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
-    """Assign each address to one NIC. Given duplicates, dnsmasq would use whichever file it happens to read first."""
+    """Build each network's static DHCP leases, giving a contested address to only one NIC.
+
+    Given duplicates, dnsmasq would use whichever file it happens to read first.
+    """
     owners = dict(held)
 
     def wins(one: _Candidate, address: str) -> bool:

@@ -52,7 +52,7 @@ class _Feed:
 
 
 class EventForwarder:
-    """Maintains the event feeds from all other cluster members."""
+    """Relays the events of all other cluster members to this member's clients."""
 
     def __init__(self, store: Store, peers: Peers, events: Events) -> None:
         self._store = store
@@ -86,7 +86,7 @@ class EventForwarder:
         return found
 
     async def run(self, raft: RaftNode) -> None:
-        """Keep a feed open to every other member while clients are listening, until cancelled."""
+        """Keep an events websocket open to every other member while local clients listen, until cancelled."""
         self._feeds.clear()
         while True:
             while not self._events.has_clients:

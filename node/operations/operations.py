@@ -99,8 +99,9 @@ class Operation:
         return self.kind == "token" or (self._cancellation.allowed and not self.is_final)
 
     def has_secret(self, secret: str) -> bool:
-        """Return whether `secret` matches the one in the operation's metadata, which grants untrusted
-        clients access.
+        """Return whether `secret` matches the secret in the operation's metadata.
+
+        That secret grants untrusted clients access to the operation.
         """
         known = (self.metadata or {}).get("secret", "")
         return bool(known) and secrets.compare_digest(known.encode(), secret.encode())
@@ -163,8 +164,9 @@ class Operation:
         self._cancellation.request()
 
     async def perform(self, run: Run | None) -> None:
-        """Run the operation's work and set its final status. Errors are stored in `err`; only trio.Cancelled
-        propagates.
+        """Run the operation's work and set its final status.
+
+        Errors are stored in `err`. Only trio.Cancelled propagates.
         """
         current_requestor.set(self.author)
         in_doubt.set(lambda error: self._end(FAILURE, str(error)))
@@ -368,9 +370,10 @@ class Operations:
         return parsed is not None and parsed[0] == self._member and parsed[1] < self._incarnation
 
     def set_identity(self, member: int, incarnation: int) -> None:
-        """Set the member ID and incarnation for new operation IDs, e.g. after joining or leaving a cluster.
+        """Set the member ID and incarnation (count of daemon starts) that new operation IDs encode.
 
-        Running operations keep their IDs and can still be found.
+        These change, for example, after joining or leaving a cluster. Running operations keep their IDs and can still
+        be found.
         """
         self._member, self._incarnation = member, incarnation
 
@@ -381,9 +384,10 @@ class Operations:
 
 
 def operation_id(member: int, incarnation: int) -> str:
-    """Generate a valid version 4 UUID that encodes the member and incarnation, so any member can route it.
+    """Generate an operation ID: a version 4 UUID that encodes which member and daemon run own it.
 
-    It starts with 60 random bits, so that IDs differ visibly. The variant bits are followed by 4 random bits, 16 bits
+    This lets any member forward requests for the operation. `incarnation` is the member's count of daemon starts. The
+    ID starts with 60 random bits, so that IDs differ visibly. The variant bits are followed by 4 random bits, 16 bits
     of member ID, 32 of incarnation and a 10-bit checksum.
     """
     noise, more = secrets.randbits(60), secrets.randbits(4)

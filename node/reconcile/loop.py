@@ -19,10 +19,10 @@ _FIRST_DELAY, _LAST_DELAY = 0.5, 60.0
 
 @dataclass(frozen=True)
 class Reconciler:
-    """Reconciler for one type of object.
+    """Callbacks that bring this host in line with the database for one type of object.
 
     Attributes:
-        table: Database table whose changes trigger it.
+        table: Database table whose changes trigger reconciliation.
         ids: Lists all existing objects, for a full pass at startup or after missed changes.
         reconcile: Reconciles one object by ID, and raises if the host still does not match.
     """

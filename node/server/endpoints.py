@@ -34,7 +34,10 @@ _SHARED = "shared-keys"
 
 
 class _Shared(msgspec.Struct):
-    """Local marker, named by fingerprint, for a key that was both this member's own key and the cluster key."""
+    """Local record that a key has served as both this member's individual key and the cluster key.
+
+    The record is named after the key's fingerprint.
+    """
 
 
 class Listener(Protocol):
@@ -52,7 +55,10 @@ class Listener(Protocol):
         """
 
     def set_certificates(self, pair: KeyPair, own: KeyPair) -> None:
-        """Present `pair` on new connections, and `own` to members that request this member's own certificate."""
+        """Switch the TLS certificates that the listener presents on new connections.
+
+        `own` is presented to members that request this member's individual certificate, and `pair` to everyone else.
+        """
 
 
 class Endpoints:
@@ -184,10 +190,10 @@ class Endpoints:
         self.set_certificate(node.server_keypair if member_db.is_clustered(node.store.view()) else own)
 
     async def rotate_shared_key(self, raft: RaftNode) -> None:
-        """Rotate this member's own key if it is or was also the cluster key, as on a first member of older versions.
+        """Replace this member's individual TLS key if it has ever also served as the cluster key.
 
-        Every current and removed member has that key and could impersonate this member, even after the cluster
-        certificate is replaced.
+        Older versions used one key for both on the first member. Every current and removed member has that key and
+        could impersonate this member, even after the cluster certificate is replaced.
         """
         node, shared = self._node, self._record_shared_keys()
         while member_db.is_clustered(node.store.view()) and shared & self._own_keys():
@@ -219,9 +225,9 @@ class Endpoints:
         return shared
 
     def _own_keys(self) -> set[str]:
-        """Return the fingerprints of the key in use and the key in the member record.
+        """Return the fingerprints of this member's key in use and of the key in its database record.
 
-        A failed rotation can split them.
+        They can differ after a failed key rotation.
         """
         found = member_db.find_member(self._node.store.view(), self._node.member)
         return {self._node.client_keypair.fingerprint, found.fingerprint if found else ""}
@@ -233,10 +239,10 @@ class Endpoints:
         return self._member_ids() != before
 
     async def separate_keys(self) -> None:
-        """Ensure that this member's key differs from the cluster key before the first joining server receives the
-        latter.
+        """Give a cluster's only member a new individual key if it still uses the cluster key as its own.
 
-        They can still be the same if enabling clustering was interrupted.
+        Call this before the first joining server receives the cluster key. The two keys can still be the same if
+        enabling clustering was interrupted.
 
         Raises:
             NodeError: The key could not be rotated.

@@ -90,7 +90,10 @@ def advertised_address(config: Mapping[str, str]) -> str:
 
 
 def listen_addresses(config: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the addresses to listen on: the API address, and the cluster address unless the former covers it."""
+    """Return the addresses to listen on, from `core.https_address` and `cluster.https_address`.
+
+    The cluster address is omitted if the listener on `core.https_address` already accepts connections to it.
+    """
     address, own = config.get(ADDRESS, ""), config.get(CLUSTER_ADDRESS, "")
     if not own or (address and covers(address, own)):
         return (address,) if address else ()

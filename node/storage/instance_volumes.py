@@ -45,7 +45,10 @@ class ImageVolumes:
         self._volumes = volumes
 
     async def content(self, fingerprint: str) -> ImageContent:
-        """Return the means to unpack an image, first fetching it from another member if necessary."""
+        """Return an image's fingerprint together with a function that unpacks the image into a volume.
+
+        The image is first fetched from another member if necessary.
+        """
         files = await self._images.ensure_local(fingerprint)
         return ImageContent(fingerprint, partial(unpack, files.image, rootfs=files.rootfs))
 
@@ -193,8 +196,9 @@ class Storage(Pools):
         return found
 
     def _recorded_volumes(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
-        """Return the volumes of a pool on this host that have database records. For a shared pool, those of all
-        members.
+        """Return this member's volumes in a pool that have database records.
+
+        For a shared pool, the volumes of all members are returned.
         """
         is_shared, me = self.shared.is_shared(pool.name), self._node.member
         known = {
@@ -217,8 +221,10 @@ class Storage(Pools):
     # Container root volumes. `size` is the future quota, which some drivers need at creation.
 
     async def create_container(self, pool: str, name: str, *, image: str | None = None, size: str = "") -> Path:
-        """Create a container's root volume, empty or from the image with the given full fingerprint, and return its
-        path.
+        """Create a container's root volume and return its path.
+
+        Args:
+            image: Full fingerprint of the image to create the volume from, or None for an empty volume.
         """
         driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
         async with Rollback() as undo:

@@ -41,21 +41,25 @@ class MoveCache:
         self._changed = trio.Event()
 
     def last_move(self, pool: str, container: str) -> str:
-        """Return the ID of the move that left a container's cached parent, or "" if there is none."""
+        """Return the ID of the move that cached a container's parent snapshot, or "" if none is cached."""
         return next(
             (base.move for base in send_parents.list_all(self._pools.driver(pool)) if base.container == container), ""
         )
 
     @asynccontextmanager
     async def renewing(self, pool: str, container: str, move: str, last: str) -> AsyncIterator[StagingArea]:
-        """Yield a staging area for a move, which replaces the container's cached parent when the block succeeds."""
+        """Yield a btrfs staging area for a container move, and cache it as the next move's parent snapshot.
+
+        The previous cached parent is replaced only if the block succeeds.
+        """
         async with send_parents.renewing(SendParent(self._pools.driver(pool), container, move), last) as place:
             yield place
         self._changed.set()
 
     def reconcilers(self) -> list[Reconciler]:
-        """Return reconcilers that trigger expiry when the expiry setting or a container with a cached
-        parent changes.
+        """Return reconcilers that trigger expiry of the parent snapshots cached for incremental moves.
+
+        They react to changes of `cluster.move_cache_expiry` and of containers that have a cached snapshot.
         """
         return [Reconciler(table, tuple, self._on_change) for table in (CONTAINERS.name, SETTINGS.name)]
 
@@ -64,7 +68,7 @@ class MoveCache:
             self._changed.set()
 
     async def expire(self, raft: RaftNode) -> None:
-        """Delete cached parents that have expired or are no longer useful, until cancelled."""
+        """Periodically delete expired or unneeded parent snapshots from the move cache, until cancelled."""
         await self._node.ready.wait()
         while True:
             self._changed = trio.Event()

@@ -217,7 +217,7 @@ class OptimizedTransfer:
             await _make_volumes(place, received, driver, _by_snapshot(name, snapshots, size), checkpoint_validators)
 
     def _serialize_copies(self, pool: str, snapshots: Sequence[Snapshot]) -> AbstractAsyncContextManager[None]:
-        """Return a lock that serializes incoming copies of the same container.
+        """Return a lock that serializes incoming btrfs migrations of the same container.
 
         LXD sends a snapshot with the same UUID each time, so the kernel could pick the parent from the other copy.
         Unrelated copies do not wait, because a remote server can take arbitrarily long.
@@ -266,7 +266,7 @@ async def _write_backup_yaml(path: Path, description: bytes) -> None:
 
 
 def _by_snapshot(name: str, snapshots: Sequence[str], size: str) -> dict[str, Volume]:
-    """Return the volumes of the given snapshots by name, with the container's volume under ""."""
+    """Map each snapshot name to its volume, and the empty string to the container's own volume."""
     return dict(zip([*snapshots, ""], container_volumes(name, snapshots, size), strict=True))
 
 

@@ -61,7 +61,7 @@ class Pools(ResourceReconciler[Pool]):
         self._drivers.pop(record.name, None)
 
     async def _has_orphans(self, record: Pool) -> bool:
-        """Return whether a pool that is unused according to the database has orphaned volumes, and so must be kept."""
+        """Return whether a pool that is being deleted still has volumes on disk, so its data must be kept."""
         pool = self.driver_of(record)
         if not pool.is_mounted:
             try:

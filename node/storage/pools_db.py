@@ -121,7 +121,10 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
 
 
 def _with_renamed_source(own: dict[str, str], old: Mapping[str, str]) -> dict[str, str]:
-    """Return an LVM pool's member keys with `source` following a renamed volume group, if it named that group."""
+    """Return an LVM pool's member-specific keys, with `source` updated after a volume group rename.
+
+    `source` changes only if it named the old volume group.
+    """
     name = own.get("lvm.vg_name")
     return own | {"source": name} if name and old.get("source") == old.get("lvm.vg_name") else own
 

@@ -57,7 +57,10 @@ class Volume(Record, frozen=True):
         return self.content_type == "block"
 
     def keys_of(self, driver: str) -> str:
-        """Return the name of the configuration key set that applies to this volume in a pool with the given driver."""
+        """Return which set of configuration keys applies to this volume.
+
+        This is the block volume key set for a block volume, and otherwise the name of the pool's `driver`.
+        """
         return keys.BLOCK if self.is_block else driver
 
     @property

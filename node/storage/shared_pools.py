@@ -124,7 +124,10 @@ class SharedPools:
                         await self._reactivate(id)
 
     async def _reactivate(self, id: str) -> None:
-        """Reactivate a volume that was released for another member that never took it over, perhaps due to a crash."""
+        """Reactivate a shared custom volume that this member released but still owns.
+
+        This happens if the member that asked for the volume never took it over, perhaps because of a crash.
+        """
         pool, volume = volumes_db.locate(self._node.store.view(), id)
         driver = self._pools.driver(pool)
         if driver.path(to_driver_volume(volume)).exists():
@@ -191,8 +194,9 @@ class SharedPools:
             return []
 
     def active_containers(self) -> list[tuple[str, str]]:
-        """Return (pool, name) for each container whose shared volume is active here, regardless of its
-        recorded owner.
+        """Return (pool, name) for each container whose volume in a shared pool is active on this host.
+
+        The owner recorded in the database is ignored.
         """
         found = (pool for _id, pool in self._node.store.view().all(POOLS) if find(pool.driver).is_shared)
         directories = ((pool.name, self._pools.driver_of(pool).path(HostVolume(Kind.CONTAINER, ""))) for pool in found)

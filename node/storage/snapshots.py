@@ -32,8 +32,9 @@ class SnapshotVolumes:
             yield {name: await stack.enter_async_context(driver.mounted(_volume(container, name))) for name in names}
 
     async def check_no_orphan(self, pool: str, container: str, name: str) -> None:
-        """Raise DriverError if an orphaned volume exists under a snapshot's name. Orphans are never deleted
-        automatically.
+        """Raise DriverError if an orphaned volume already exists under a new snapshot's name.
+
+        Orphaned volumes are never deleted automatically.
         """
         driver, volume = self._pools.driver(pool), _volume(container, name)
         if await driver.has_volume(volume):
@@ -102,7 +103,10 @@ class SnapshotVolumes:
         self.link(pool, right[0])
 
     def link(self, pool: str, container: str) -> None:
-        """Keep the symlink `snapshots/CONTAINER` in the state directory for as long as the container has snapshots."""
+        """Create the symlink `snapshots/CONTAINER` if a container has snapshots, and remove it otherwise.
+
+        The symlink is in the state directory.
+        """
         volumes = self._pools.driver(pool).path(Volume(Kind.SNAPSHOT, container))
         link = self._node.directory / SNAPSHOTS / container
         if volumes.is_dir():

@@ -46,7 +46,7 @@ class CopySource:
     volume_only: bool = False
 
     def volume(self, view: View) -> HostVolume:
-        """Return the driver volume to copy from.
+        """Return the storage driver's volume object for the custom volume or snapshot to copy from.
 
         Raises:
             NotFound: The volume or snapshot does not exist.
@@ -153,7 +153,7 @@ class VolumeCopies:
         await self._volumes.reconcile(id)
 
     def _configured(self, target: CopyTarget, source: CopySource) -> CopyTarget:
-        """Return the target with its configuration merged from the source.
+        """Return a copy's target with the source volume's configuration merged into the requested keys.
 
         `lxc` requests all keys of the source, so those that the new pool does not support are dropped.
         """

@@ -161,9 +161,9 @@ async def _set_transfer_quota(driver: Driver, volume: HostVolume, size: int) -> 
 
 
 def _drop_unsupported_keys(target: CopyTarget, driver: str) -> CopyTarget:
-    """Return the target without keys that only other drivers or newer servers support.
+    """Return a migration target without the volume keys that are unsafe or unsupported by `driver`.
 
-    LXD drops them too, because the client sends all keys of the source.
+    LXD drops unsupported keys too, because the client sends all keys of the source.
     """
     volume = target.volume
     known = _validated_config(driver, volume.config, f"Volume {volume.name}")

@@ -157,7 +157,10 @@ class VolumeSnapshots:
             await self.restore_locked(id, RestoreIntent(snapshot), check_idle, requestor)
 
     async def restore_locked(self, id: str, restore: RestoreIntent, check_idle: CheckIdle, requestor: str) -> None:
-        """Restore a volume whose lock the caller holds. Containers cannot start with it until the restore completes."""
+        """Restore a custom volume from a snapshot. The caller must hold the volume's lock.
+
+        Containers cannot start with the volume until the restore completes.
+        """
         driver, files = self._find(id)[0], to_driver_snapshot(restore.snapshot)
         if not await driver.has_volume(files):
             raise NodeError(f"The snapshot's data is missing from {driver.location(files)}")
@@ -261,7 +264,7 @@ class VolumeSnapshots:
         return [id for id in mine if _due(view, id)]
 
     def _mark_deleting_if_due(self, tx: Tx, id: str, snapshot: str) -> None:
-        """Mark a snapshot for deletion if it is still due.
+        """Mark a custom volume snapshot for deletion if it has expired or was left incomplete.
 
         This is checked in the transaction, because this member may not know yet of a new expiry time or a new owner.
         """

@@ -210,7 +210,7 @@ class Volumes:
         self._node.local_state.delete(_RENAMES, id)
 
     async def _release(self, id: str) -> None:
-        """Release the name reserved for a volume on this member, unless it still has a rename intent record."""
+        """Release the new name reserved for a volume rename, unless the rename still needs crash recovery."""
 
         def release(tx: Tx) -> None:
             with suppress(NotFound):
@@ -314,9 +314,7 @@ class Volumes:
         await recover_volume_rename(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
 
     def reconciler(self) -> Reconciler:
-        """Return a reconciler that removes volumes whose creation or deletion a previous daemon process left
-        unfinished.
-        """
+        """Return a reconciler that deletes volumes left partly created or partly deleted by a daemon crash."""
         return Reconciler(VOLUMES.name, self._ids, self.reconcile)
 
     def _ids(self) -> Iterable[str]:
@@ -334,16 +332,17 @@ class Volumes:
                     await self._delete_snapshots_and_record(pool_id, id, f"member:{self._node.member}")
 
     async def _confirm_leftover(self, id: str) -> None:
-        """Wait for a read barrier before deleting a leftover volume. The caller must hold the volume's lock.
+        """Bring the local database up to date before deleting a partly created or partly deleted volume.
 
-        A stale database may show a deletion that has already completed, after which another volume took the name. The
-        previous lock holder may also not have learned that its last transaction committed.
+        The caller must hold the volume's lock. A stale database may show a deletion that has already completed, after
+        which another volume took the name. The previous lock holder may also not have learned that its last transaction
+        committed.
         """
         if self._leftover(id) and await self._node.store.barrier() is not None:
             raise Unavailable("cannot confirm with the cluster that the volume must still be deleted")
 
     def _leftover(self, id: str) -> tuple[str, str, Volume] | None:
-        """Return (pool ID, pool name, record) if a volume on this member needs to be deleted, otherwise None."""
+        """Return (pool ID, pool name, record) of a local volume left partly created or deleted, else None."""
         view = self._node.store.view()
         for pool_id, pool in view.all(POOLS):
             volume = view.get(VOLUMES, id, pool_id)

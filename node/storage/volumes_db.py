@@ -126,7 +126,7 @@ def member_volumes(view: View, pool: str, member: int) -> Iterator[HostVolume]:
 
 
 def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
-    """Return the driver volumes of a volume and of its snapshots in any phase."""
+    """Return the storage driver's volume objects for a volume and all its snapshots, even incomplete ones."""
     return [to_driver_volume(volume), *(to_driver_snapshot(one) for one, _ in view.all(VOLUME_SNAPSHOTS, id))]
 
 

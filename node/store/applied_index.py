@@ -41,10 +41,11 @@ def read_watermark(directory: Path) -> AppliedWatermark | None:
 
 
 class WatermarkWriter:
-    """Advances the on-disk watermark to the last applied Raft index, with one sync per update.
+    """Records on disk the Raft index that this member had applied when it last changed the host.
 
-    Nothing is written if the watermark is current or ahead, on a sole voter, or while the Raft disk is full. Write
-    failures are only logged, because it must remain possible to stop containers.
+    After a restart, this index (the watermark) keeps the daemon from acting on an older database. Each update takes one
+    sync. Nothing is written if the watermark is current or ahead, on a sole voter, or while the Raft disk is full.
+    Write failures are only logged, because it must remain possible to stop containers.
     """
 
     def __init__(self, directory: Path, store: Store) -> None:
@@ -71,10 +72,10 @@ class WatermarkWriter:
             raise Unavailable(_TOO_OLD)
 
     async def wait_until_reached(self, recorded: trio.Event) -> None:
-        """Wait until the database has reached the watermark, or until `recorded` is set.
+        """Wait until the database has caught up to the Raft index at which the host was last changed.
 
-        `recorded` means that this daemon start was committed, so the database is current. This polls because the Raft
-        node may be replaced while waiting.
+        Also returns once `recorded` is set, which means that this daemon start was committed, so the database is
+        current. This polls because the Raft node may be replaced while waiting.
         """
         if self.is_ahead and not recorded.is_set():
             logger.warning(
@@ -86,12 +87,15 @@ class WatermarkWriter:
         self._found = None
 
     def advance_blocking(self) -> None:
-        """Advance the watermark in the calling thread. Used for local state writes, which block anyway."""
+        """Save the last applied Raft index to the watermark file, blocking the calling thread.
+
+        Used for local state writes, which block anyway.
+        """
         if watermark := self._due():
             self._write(watermark)
 
     async def advance(self) -> None:
-        """Advance the watermark in a worker thread."""
+        """Save the last applied Raft index to the watermark file, using a worker thread."""
         if watermark := self._due():
             await trio.to_thread.run_sync(self._write, watermark)
 
@@ -107,8 +111,9 @@ class WatermarkWriter:
         return written is not None and written.identity == watermark.identity and written.index >= watermark.index
 
     def _write(self, watermark: AppliedWatermark) -> None:
-        """Write the newest requested watermark, so that concurrent callers, including the event loop,
-        share one sync.
+        """Write the watermark file, unless it already covers the given Raft index.
+
+        The newest requested index is written, so that concurrent callers, including the event loop, share one sync.
         """
         with self._writing:
             if self._is_written(watermark):

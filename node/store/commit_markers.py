@@ -11,7 +11,10 @@ from lxdnode.raft.fsm.transaction import Delete, Put, Transaction
 
 
 class CommitMarkers:
-    """Manages one member's commit markers. Only that member writes them."""
+    """Manages a member's commit markers: database records that prove that a transaction committed.
+
+    Only that member writes them.
+    """
 
     def __init__(self) -> None:
         self._awaited: list[str] = []
@@ -19,10 +22,10 @@ class CommitMarkers:
 
     @contextmanager
     def with_marker(self, state: State, change: Transaction) -> Iterator[Transaction]:
-        """Yield the transaction with a commit marker added. The marker is kept at least until the block exits.
+        """Yield the transaction with an added marker record, whose presence later proves that it committed.
 
-        The transaction also deletes markers that are no longer awaited. It has no preconditions on them, so markers
-        never cause conflicts.
+        The marker is kept at least until the block exits. The transaction also deletes markers that are no longer
+        awaited. It has no preconditions on them, so markers never cause conflicts.
         """
         table, group = COMMIT_MARKERS.name, str(change.member)
         old = [Delete(table, group, id) for id in state.group(table, group) if id not in self._awaited]

@@ -81,7 +81,7 @@ without the client.
 class Store:
     """Entry point for reading and writing the cluster database.
 
-    Each write takes a requestor (`author`) and a description (`request`), which are recorded in the history.
+    Each write takes a `requestor` and a description (`request`), which are recorded in the history.
     """
 
     def __init__(self, log: RaftNode, member: int) -> None:
@@ -219,7 +219,7 @@ class Store:
         _check_not_done(state, transaction)
 
     def _is_earlier_attempt(self, outcome: Committed, change: Transaction) -> bool:
-        """Return whether a commit under this transaction ID certainly came from an earlier, delayed attempt.
+        """Return whether a transaction was certainly committed by an earlier attempt that used the same ID.
 
         That is the case if the log entry lacks a key that this attempt wrote, such as a newly generated object ID.
         """

@@ -32,7 +32,11 @@ class Name(Record, frozen=True):
 
 
 class Marker(Record, frozen=True):
-    """Record whose key is its content: a reference, a commit marker, or a claim (which also has an `owner`)."""
+    """Database record that carries information only by existing under its key.
+
+    Used for references between objects, proofs that a transaction committed, and claims on unique resources. Only
+    claims set `owner`.
+    """
 
     owner: str = ""
 

@@ -36,10 +36,11 @@ _SCREENED = object()
 
 
 def reject_expensive_chains(context: SSL.Context) -> None:
-    """Make the handshake of each `ScreenedConnection` on a context fail if the peer's chain is expensive to parse.
+    """Configure a TLS context to reject peer certificate chains that are expensive to parse.
 
-    Only the leaf of an accepted chain is verified, so use this only where peers are identified by fingerprint. The
-    context must request the peer's certificate, and must not resume sessions.
+    This applies to each `ScreenedConnection` that uses the context. Only the leaf of an accepted chain is verified, so
+    use this only where peers are identified by fingerprint. The context must request the peer's certificate, and must
+    not resume sessions.
     """
     context.set_verify_depth(_NO_ISSUER)
     context.set_options(SSL.OP_NO_RENEGOTIATION)  # Only the first handshake is screened.
@@ -54,9 +55,10 @@ def _on_secret(connection: SSL.Connection, line: bytes) -> None:
 
 
 class ScreenedConnection(SSL.Connection):
-    """A TLS connection on memory BIOs that checks each record up to the peer's Certificate message.
+    """TLS connection that rejects expensive peer certificate chains before OpenSSL parses them.
 
-    Pass received data to `feed`, and call `handshake`. Anything that cannot be checked fails the handshake.
+    It uses memory BIOs and checks each record up to the peer's Certificate message. Pass received data to `feed`, and
+    call `handshake`. Anything that cannot be checked fails the handshake.
     """
 
     def __init__(self, context: SSL.Context, *, is_client: bool) -> None:

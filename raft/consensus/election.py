@@ -53,11 +53,11 @@ class Election:
 
     @property
     def _is_needed(self) -> bool:
-        """Whether this member must remain eligible although an uncommitted entry removes its vote.
+        """Whether this member must still be able to run for leader while its demotion is uncommitted.
 
-        This applies when it was one of an even number of voters. Members that lack the entry may need its vote but
-        cannot get it, so no other member could be elected (Raft dissertation, 4.2.2). pysyncobj counts this member's
-        own vote, and only with an even number does such a majority include a majority of the remaining voters.
+        This applies when it was one of an even number of voters. Members that lack the demotion entry may need its vote
+        but cannot get it, so no other member could be elected (Raft dissertation, 4.2.2). pysyncobj counts this
+        member's own vote, and only with an even number does such a majority include a majority of the remaining voters.
         """
         journal = self._journal
         return len(journal.members.voters) % 2 == 1 and self.own in journal.members_at(journal.commit).voters

@@ -62,7 +62,10 @@ class SnapshotSender:
         return {transfer.index for transfer in self._outgoing.values()}
 
     def step(self, now: float, index: int, connected: set[int]) -> None:
-        """Send the snapshot at `index` to each member that needs one and is not already receiving an older one."""
+        """Start or retry sending the snapshot at log index `index` to connected members that need it.
+
+        A member that is already receiving an older snapshot continues with that transfer.
+        """
         if not self._core.is_leader:
             self._outgoing.clear()
             return

@@ -91,7 +91,10 @@ class Liveness:
     # Follower side.
 
     def fill_response(self, leader: int, message: Message) -> None:
-        """Add this member's status report, if new to the leader, and its clock, if requested, to a heartbeat reply."""
+        """Add this follower's status report and wall-clock time to a heartbeat reply.
+
+        The report is included only if the leader does not have it yet, and the time only if the leader requested it.
+        """
         told = (leader, message["term"], self.report)
         if told != self._sent_to_leader:
             self._sent_to_leader = told

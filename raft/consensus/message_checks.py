@@ -38,9 +38,10 @@ class MessageChecker:
 
     @property
     def is_resyncing(self) -> bool:
-        """Whether this member lost its Raft log and has not yet caught up to the entry that recorded the loss.
+        """Whether this member lost its Raft log and is still catching up.
 
-        Until then its membership configuration is outdated, and any candidate's log would look up to date.
+        Resynchronization ends when the log entry that recorded the loss is on disk. Until then, this member's
+        membership configuration is outdated, and any candidate's log would look up to date.
         """
         return self.journal.durable < self.not_before
 
@@ -94,7 +95,11 @@ class MessageChecker:
     # Outgoing messages.
 
     def emit(self, member: int, message: Message) -> None:
-        """Send a pysyncobj message, adding the term and read round. Acknowledgements are held until the disk sync."""
+        """Send an outgoing pysyncobj message, adding the current Raft term.
+
+        AppendEntries messages and their responses also carry the round number used to confirm reads. Acknowledgements
+        are held until the entries are synced to disk.
+        """
         if message["type"] == "next_node_idx":
             self._queue_response(member, message)
             return

@@ -85,7 +85,10 @@ class Full:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """Proposal result: the outcome is unknown, because an installed snapshot is too new to still record it."""
+    """Proposal result: the transaction's outcome is unknown.
+
+    This member caught up from a snapshot whose history of outcomes does not reach back to the transaction.
+    """
 
 
 Result = Outcome | Refused | Unreachable | Full | Forgotten
@@ -309,7 +312,9 @@ class Proposals:
         return pack([queued.data for queued in chosen], level, members)
 
     def _take_alone(self, queued: _Queued, state: State) -> bytes | None:
-        """Build the log entry for a membership or schema version change, or return None if it waits or is rejected.
+        """Build a separate Raft log entry for a membership or schema version change.
+
+        Returns None if the change must wait or is rejected.
 
         The outcome must be known before the append: a new configuration takes effect on append, and an outdated member
         halts at the entry even if it writes nothing. The whole log must therefore be applied first. This also

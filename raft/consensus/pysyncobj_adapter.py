@@ -265,7 +265,10 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
             self._SyncObj__lastResponseTime[node] += delay
 
     def connect(self, member: int, *, up: bool) -> None:
-        """Record that a peer connected or disconnected. Entries in flight on the old connection are resent."""
+        """Record that a Raft peer connected (`up` is true) or disconnected.
+
+        Entries in flight on the old connection are resent.
+        """
         node = node_of(member)
         nodes: set[Node] = self._SyncObj__connectedNodes
         (nodes.add if up else nodes.discard)(node)
@@ -294,7 +297,10 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         self._SyncObj__readonlyNodes = learners
 
     def install(self, index: int) -> None:
-        """Set the applied index after a snapshot was installed and the log was aligned with it."""
+        """Mark the Raft log as applied up to `index`, after a snapshot at that index was installed.
+
+        The log must already have been aligned with the snapshot.
+        """
         self._SyncObj__raftLastApplied = index
 
     def follow_commit(self, index: int) -> None:
@@ -370,9 +376,10 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         self._send_appends(heartbeat=True)
 
     def send_appends(self, *, defer_commit: bool) -> None:
-        """Send new entries, the commit index and the read round to members that lack them. Leader only.
+        """Send new Raft log entries and the commit index to the members that lack them. Leader only.
 
-        Read rounds go to voters only. With `defer_commit`, no message is sent just to update the commit index.
+        Voters also receive the latest round number, which they echo to confirm linearizable reads. With `defer_commit`,
+        no message is sent just to update the commit index.
         """
         self._send_appends(heartbeat=False, defer_commit=defer_commit)
 

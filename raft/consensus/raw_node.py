@@ -133,7 +133,10 @@ class RawNode:
     # Main loop step.
 
     def step(self, now: float) -> float:
-        """Process all pending Raft work, and return the time of the next step if no input arrives earlier."""
+        """Process all pending Raft work, and return the time at which `step` must next be called.
+
+        Call it earlier if input arrives.
+        """
         self._compensate_for_lag(now)
         self.removals.advance(now - self._now)
         self._now = now
@@ -225,7 +228,7 @@ class RawNode:
             self.proposals.on_forwarded(member, message["transactions"], self.state)
 
     def _handle_snapshot(self, member: int, message: Message) -> None:
-        """Accept a snapshot chunk if it is from the current term, in which only the leader sends snapshots."""
+        """Accept a snapshot chunk if it was sent in the current Raft term, and therefore by the leader."""
         if message["term"] == self.core.term:
             self.receiver.on_chunk(member, message)
 

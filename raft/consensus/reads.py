@@ -15,7 +15,10 @@ RETRY = 0.15
 
 @dataclass(slots=True)
 class _BarrierRequest:
-    """A read barrier request pending at the leader. `index` is set once the leader has committed in its term."""
+    """A member's request for a linearizable read, waiting at the leader for a majority to confirm it.
+
+    `index` is the commit index that the reader must apply first. It is set once the leader has committed in its term.
+    """
 
     member: int
     token: int
@@ -24,7 +27,10 @@ class _BarrierRequest:
 
 
 class ReadBarriers:
-    """Tracks read barriers. `begin` registers one, `step` advances all, and the `on_*` methods handle messages."""
+    """Tracks read barriers: waits that end once this member has applied all earlier commits.
+
+    `begin` registers a barrier, `step` advances all barriers, and the `on_*` methods handle messages.
+    """
 
     def __init__(
         self,
@@ -70,8 +76,9 @@ class ReadBarriers:
 
     @property
     def is_current(self) -> bool:
-        """Whether a read barrier can be skipped: this member is the sole voter and has applied all
-        committed entries.
+        """Whether a local read is already linearizable, so that no read barrier is needed.
+
+        This holds when this member is the sole voter and has applied all committed entries.
         """
         core = self._core
         return (
@@ -115,7 +122,10 @@ class ReadBarriers:
         self._requests.append(_BarrierRequest(member, token, self._core.round, index))
 
     def on_round_ack(self, member: int, round_: int) -> None:
-        """Record that a follower acknowledged a read round, so it had not voted for a newer leader when that began."""
+        """Record that a follower acknowledged a numbered heartbeat round, used to confirm linearizable reads.
+
+        This proves that the follower had not voted for a newer leader when the round began.
+        """
         self._acked_rounds[member] = max(round_, self._acked_rounds.get(member, 0))
 
     def on_response(self, token: int, index: int) -> None:

@@ -43,7 +43,7 @@ class RawRecord(msgspec.Struct, frozen=True):
 
 
 class Group(msgspec.Struct, frozen=True):
-    """The records in one group of a table, and the log index of the group's last put or delete."""
+    """A named group of records within a database table, with the log index of its last put or delete."""
 
     documents: Map[str, RawRecord]
     revision: int

@@ -95,7 +95,10 @@ class Conflict(msgspec.Struct, frozen=True, tag="conflict", tag_field="kind"):
 
 
 class Expired(msgspec.Struct, frozen=True, tag="expired", tag_field="kind"):
-    """Transaction outcome: too old to check whether it was already applied. This attempt wrote nothing."""
+    """Transaction outcome: rejected because it is too old to be checked for being a duplicate.
+
+    This attempt wrote nothing, but an earlier attempt may have been applied.
+    """
 
     index: int
 
@@ -104,10 +107,10 @@ Outcome = Committed | Conflict | Expired
 
 
 def new_id(born: int, seed: str = "") -> str:
-    """Generate an ID for a transaction created at applied log index `born`. A `seed` makes it deterministic.
+    """Generate a transaction ID that embeds `born`, the applied log index when it was created.
 
     The ID is a version 8 UUID that starts with `born`. A retry therefore carries the original index, from which the
-    state machine can tell if it is too old to deduplicate.
+    state machine can tell if it is too old to deduplicate. A non-empty `seed` makes the ID deterministic.
     """
     random_bits = int.from_bytes(hashlib.sha256(seed.encode()).digest()[:10] if seed else os.urandom(10))
     version_and_variant = 0xF << 76 | 0b11 << 62

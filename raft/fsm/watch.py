@@ -77,7 +77,10 @@ class Watch:
         self._arrived = trio.Event()
 
     def add(self, change: Change | Reset, tables: Set[str]) -> None:
-        """Queue a change to `tables` for this subscriber, unless it only watches other tables."""
+        """Queue a database change or a `Reset` for this subscriber.
+
+        `tables` lists the tables that the change wrote. The change is skipped if the subscriber watches none of them.
+        """
         if self._tables and isinstance(change, Change) and self._tables.isdisjoint(tables):
             return
         if len(self._queue) >= WATCH_LIMIT or isinstance(change, Reset):

@@ -45,7 +45,7 @@ class HistoryEntry(msgspec.Struct, frozen=True):
             yield transactions[place], before
 
     def change(self) -> Change:
-        """Return this history entry as the `Change` that watchers received."""
+        """Convert this history entry to a `Change` notification: the keys written and the events emitted."""
         done = [transaction for transaction, _ in self.transactions()]
         keys = {(write.table, write.group, write.name): None for one in done for write in one.writes}
         events = tuple(event for one in done for event in one.events)

@@ -44,7 +44,7 @@ class HistoryService:
 
     @property
     def is_low_on_space(self) -> bool:
-        """Whether disk space was too low for the last write and still is."""
+        """Whether the disk is still nearly full after the check before the last write found it so."""
         return self._shed_at is not None and self._disk.free < MIN_FREE_BYTES
 
     @property

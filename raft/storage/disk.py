@@ -21,11 +21,11 @@ class Disk(Protocol):
     def truncate(self, name: str, size: int) -> None: ...
     def sync(self, name: str) -> None: ...
     def rewrite_and_sync(self, name: str, start: int, data: bytes) -> None:
-        """Rewrite and sync data that was read at startup from offset `start`, then sync the directory.
+        """Rewrite `data` at offset `start` of a file, then sync the file and its directory.
 
-        A killed process may have left the data only in the page cache. After a failed fsync those pages are marked
-        clean, so another fsync alone would skip them. The caller supplies the data because the kernel may have evicted
-        the pages since they were read.
+        Used for data that was read at startup, which a killed process may have left only in the page cache. After a
+        failed fsync those pages are marked clean, so another fsync alone would skip them. The caller supplies the data
+        because the kernel may have evicted the pages since they were read.
         """
 
     def publish(self, name: str, target: str) -> None:

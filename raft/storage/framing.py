@@ -98,9 +98,10 @@ def _lacks_sector(data: bytes, offset: int) -> bool:
 
 
 def may_hold_frame(record: bytes) -> bool:
-    """Return whether a frame's payload contains the frame magic, as user-supplied data can.
+    """Return whether an encoded frame's payload contains the magic bytes that mark the start of a frame.
 
-    If such a frame were torn, its payload could be mistaken for further frames.
+    User-supplied data can contain them. If such a frame were partly written, its payload could be mistaken for further
+    frames.
     """
     return record.find(MAGIC, 1) >= 0
 

@@ -79,7 +79,10 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """An encoded record waiting to be written. If `begins` is set, it starts a new segment after that index."""
+    """An encoded write-ahead log record waiting to be written to disk.
+
+    If `begins` is set, the record starts a new segment file, whose entries follow the log index `begins`.
+    """
 
     data: bytes
     begins: int | None = None
@@ -237,7 +240,7 @@ class RaftLog:
         self.commit = max(self.commit, index)
 
     def watermark(self, applied: int) -> AppliedWatermark | None:
-        """Return a watermark for the applied log index `applied`.
+        """Return a marker of the applied log index `applied`, so that a restart can apply the log up to it.
 
         Returns None for a sole voter that has the entry on disk, because it applies its whole log at startup.
         """
@@ -248,7 +251,10 @@ class RaftLog:
         return None if is_alone else AppliedWatermark(self.identity, applied, term)
 
     def restore_watermark(self, bookmark: AppliedWatermark | None) -> None:
-        """Advance the commit index to a saved watermark, if the log contains that entry (Raft, 5.3)."""
+        """Advance the commit index to the last entry applied before a restart, as recorded in `bookmark`.
+
+        Does nothing unless the log contains that entry (Raft, 5.3).
+        """
         if bookmark and bookmark.identity == self.identity and self.term_at(bookmark.index) == bookmark.term:
             self.commit = max(self.commit, bookmark.index)
 
@@ -274,7 +280,10 @@ class RaftLog:
 
     @property
     def commit_pending(self) -> bool:
-        """Whether the commit index has advanced since the last batch. This alone triggers a write only when idle."""
+        """Whether the commit index has advanced since it was last included in a disk write.
+
+        This alone triggers a write only when the log is idle.
+        """
         return self.commit > self._commit_taken
 
     def take_batch(self) -> Batch:
@@ -303,7 +312,7 @@ class RaftLog:
         return Batch(encode(Record(self.commit, head=head, changes=changes)), begins=index)
 
     def mark_durable(self) -> None:
-        """Mark the most recently taken batch as durable."""
+        """Record that the log changes last returned by `take_batch` have been synced to disk."""
         self.durable = max(self.durable, self._taken)
         self._votes_durable, self.commit_durable = self._votes_taken, self._commit_taken
 

@@ -120,7 +120,7 @@ def load(disk: Disk, limit: int = SEGMENT_LIMIT) -> tuple[RaftLog, WriteAheadLog
     """Load the Raft log from its segment files without writing to disk.
 
     A torn write at the end of the last segment is ignored. The last record may exist only in the page cache, so it is
-    durable only after `FOUND` has been written.
+    durable only after the `STARTUP_SYNC` batch has been written.
 
     Raises:
         CorruptionError: A segment is corrupt.

@@ -187,7 +187,7 @@ def rejoin(nic: Nic) -> None:
 
 
 def set_filtered(nic: Nic) -> None:
-    """Apply a change of `filtered` to the bridge port of a veth pair.
+    """Update a NIC's bridge port settings after its MAC or IP filtering was turned on or off.
 
     Raises:
         DriverError: The port could not be changed.
@@ -318,9 +318,12 @@ def restore(nic: Nic) -> None:
 
 
 def _guess_on_host(nic: Nic) -> Nic:
-    """Identify a physical NIC without a token on the host and return it with one.
+    """Search the host for a physical NIC that has no recorded unique identifier (`token`).
 
-    Deletes any impostor interface that liblxc moved to the host instead.
+    Also deletes any interface that the container substituted for the NIC and liblxc moved to the host.
+
+    Returns:
+        The NIC, with `token` set if it was found.
     """
     try:
         with _netlink() as ipr:
@@ -337,7 +340,10 @@ def _guess_on_host(nic: Nic) -> Nic:
 
 
 def _guess_inside(nic: Nic, namespace: str) -> Nic:
-    """Identify a physical NIC without a token in a container's network namespace and return it with one.
+    """Search a container's network namespace for a physical NIC that has no unique identifier (`token`).
+
+    Returns:
+        The NIC, with `token` set if it was found.
 
     Raises:
         DriverError: More than one interface matches.
@@ -360,10 +366,13 @@ def _remove_ovs_port(nic: Nic) -> None:
 
 
 def save_physical(plug: DeviceContext, nic: Nic, *, is_card: bool) -> Nic:
-    """Save the current state of a physical NIC, and return the NIC with that state.
+    """Save a physical NIC's host settings before it is passed to a container.
 
     Args:
         is_card: Whether the SR-IOV code has already saved the address and MTU.
+
+    Returns:
+        The NIC, with the saved settings added.
     """
     with _netlink() as ipr:
         (link,) = ipr.get_links(socket.if_nametoindex(nic.link))

@@ -27,10 +27,10 @@ _TEMPORARY_NAME = re.compile(r"phys[0-9A-Za-z]{6}")
 
 
 def prepare(nic: Nic, state_file: Path) -> Nic:
-    """Record what is needed to restore a physical NIC in the file `state_file`, and return the NIC with that data.
+    """Save what is needed to restore a physical NIC to `state_file`, and return the NIC with that data.
 
-    An alternative name in `link` is resolved to the primary name. Wireless interfaces get no token, because they can
-    only move together with their radio, which liblxc handles.
+    An alternative name in `nic.link` is resolved to the primary name. Wireless interfaces get no unique identifier
+    (`token`), because they can only move together with their radio, which liblxc handles.
     """
     index = socket.if_nametoindex(nic.link)
     name = socket.if_indextoname(index)
@@ -146,8 +146,8 @@ def _move_all_to_host(directory: Path, namespace: str) -> None:
 def identity(link: Any) -> str:
     """Return a name-independent fingerprint of an interface that container root cannot easily forge.
 
-    This recognizes NICs without a token after liblxc moved them: wireless NICs, and those of containers started by an
-    earlier release. `link` is a pyroute2 link message.
+    After liblxc has moved a NIC, this recognizes it even without a unique identifier (`token`). Wireless NICs have
+    none, nor do the NICs of containers started by an earlier release. `link` is a pyroute2 link message.
     """
     # Some virtual functions have no permanent address, but do have a bus address.
     place = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
@@ -155,7 +155,10 @@ def identity(link: Any) -> str:
 
 
 def is_original(link: Any, nic: Nic) -> bool:
-    """Return whether a host interface is certainly the NIC's original one. Only hardware has a permanent address."""
+    """Return whether a host interface is certainly the physical NIC that was passed to a container.
+
+    The fingerprint must match, and the interface must have either the original name or a permanent hardware address.
+    """
     return identity(link) == nic.identity and (
         _has_original_name(link, nic) or link.get_attr("IFLA_PERM_ADDRESS") is not None
     )

@@ -24,10 +24,10 @@ _PID_BYTES = 32
 
 @asynccontextmanager
 async def serve_start_barrier(configuration: Configuration) -> AsyncIterator[None]:
-    """Serve the start barrier while the `async with` block starts a container.
+    """Secure each veth pair that liblxc creates while the `async with` block starts a container.
 
-    Each veth pair that liblxc creates is secured, or replaced by the physical NIC that it stands in for. A start
-    outside this block fails.
+    A liblxc hook pauses the start until this is done, so a start outside this block fails. A pair that is a placeholder
+    for a physical NIC is replaced by that NIC.
 
     Raises:
         DriverError: A pair could not be prepared. The start has failed and liblxc has removed the pair.

@@ -42,8 +42,12 @@ class _Flows(msgspec.Struct):
 
 
 def record(state_file: Path, protocol: str, host: str, ports: Iterable[int], target: str) -> None:
-    """Write a state file that identifies a proxy's connections: to `host` ("" for any) and `ports`, translated to
-    `target`.
+    """Write a state file that identifies a NAT proxy's conntrack entries, for deleting them later.
+
+    Args:
+        host: Listen address, or "" for any.
+        ports: Listen ports.
+        target: Address to which the connections are translated.
     """
     state_file.write_bytes(msgspec.json.encode(_Flows(protocol, host, frozenset(ports), target)))
 

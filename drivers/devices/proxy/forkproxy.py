@@ -100,7 +100,10 @@ def main() -> None:
 
 
 def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
-    """Bind, drop privileges and forward until the container's init or the socket cleanup process exits."""
+    """Run the proxy: bind the listen addresses, drop privileges and forward connections.
+
+    Ends when the container's init exits, or the helper process that removes the Unix socket files does.
+    """
     pidfds = [os.pidfd_open(init)]
     inside = Root(f"/proc/{init}/root", of_container(init))
     sides = [(_open_netns("self"), HostRoot(forward.pools)), (_open_netns(str(init)), inside)]

@@ -71,7 +71,7 @@ class Relay:
     Args:
         files: Root of the file system on the target side.
         connections: Maximum number of concurrent connections.
-        says_who: Whether to send a PROXY protocol header on each connection.
+        proxy_protocol: Whether to send a PROXY protocol header on each connection.
     """
 
     def __init__(self, files: Root, connections: int, proxy_protocol: bool) -> None:
@@ -135,8 +135,9 @@ class Relay:
             self._connection_slots.release()
 
     async def _relay_datagrams(self, nursery: trio.Nursery, listener: Any, target: Address) -> None:
-        """Relay UDP datagrams, with one upstream socket per client to route the replies. Unsendable datagrams are
-        dropped.
+        """Relay UDP datagrams to `target`, using one upstream socket per client to route the replies.
+
+        Datagrams that cannot be sent are dropped.
         """
         while True:
             with suppress(OSError):

@@ -270,7 +270,10 @@ def _unescape(match: re.Match[str]) -> str:
 
 
 def _counted(value: Evaluate) -> Evaluate:
-    """Wrap a value so that each use is charged to the rendering's step budget by its size."""
+    """Wrap a template expression so that each evaluation counts towards the rendering's work limit.
+
+    The cost depends on the size of the result.
+    """
 
     def use(r: Rendering) -> Any:
         found = value(r)

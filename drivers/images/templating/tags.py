@@ -48,7 +48,7 @@ _LITERALS = {
 
 
 class _Parser:
-    """Template parser state: the remaining pieces and the named cycles defined so far."""
+    """Parser for one template. Holds the unparsed text and tags, and the named `{% cycle %}` tags so far."""
 
     def __init__(self, text: str) -> None:
         self._pieces = lexer.split(text)[::-1]
@@ -85,7 +85,7 @@ class _Parser:
         return _TAGS[name](self, tokens)
 
     def skip(self, end: str) -> None:
-        """Skip all pieces up to and including the tag `end`."""
+        """Discard template text and tags up to and including the closing tag named `end`."""
         while self._pieces:
             kind, content, _ = self._pieces.pop()
             if kind == "tag" and content.strip() == end:
@@ -137,7 +137,10 @@ def _value(tokens: Tokens) -> Node:
 
 
 def _printable(tokens: Tokens) -> Evaluate:
-    """Parse an expression that is escaped where autoescape is on, unless it uses the filter `safe`."""
+    """Parse a template expression whose value is to be printed.
+
+    The value is HTML-escaped when autoescape is on, unless the expression uses the `safe` filter.
+    """
     before = len(tokens.filters)
     value = expression(tokens)
     if "safe" in tokens.filters[before:]:

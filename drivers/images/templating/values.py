@@ -55,7 +55,7 @@ def at_line(line: int) -> Iterator[None]:
 
 
 def check_time(deadline: float) -> None:
-    """Raise `TemplateError` if `time.thread_time` has passed the deadline `deadline`."""
+    """Raise `TemplateError` if this thread's CPU time (`time.thread_time`) has passed `deadline`."""
     if time.thread_time() > deadline:
         raise TemplateError("the container's templates exceeded the CPU time limit")
 
@@ -64,7 +64,7 @@ class Rendering:
     """State of one template rendering: its variable scopes, output and resource limits.
 
     Args:
-        end: Deadline in terms of `time.thread_time`.
+        deadline: CPU time (`time.thread_time`) after which rendering fails.
     """
 
     def __init__(self, variables: Mapping[str, Any], deadline: float) -> None:
@@ -88,7 +88,11 @@ class Rendering:
         self._parts.append(text)
 
     def step(self, value: Any = None) -> None:
-        """Charge one step, plus the size of `value`, to the step budget, and check the deadline."""
+        """Count one unit of rendering work, plus more for a large `value`.
+
+        Raises:
+            TemplateError: The template has exceeded its work limit or its CPU time limit.
+        """
         self._steps += 1 + _size(value) // 1000
         if self._steps > _MAX_STEPS:
             raise TemplateError(f"rendering takes more than {_MAX_STEPS} steps")

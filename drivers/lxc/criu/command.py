@@ -91,8 +91,9 @@ def _check(status: int) -> None:
 
 
 def _chown_checkpoint(state: Path, owner: Sequence[int]) -> None:
-    """Let container root read a checkpoint. Time namespace images are world-readable, as CRIU reads them before IDs are
-    mapped.
+    """Change the owner of a checkpoint's files so that the container's root user can read them.
+
+    Time namespace images are made world-readable, because CRIU reads them before IDs are mapped.
     """
     for directory, _, names in os.walk(state):
         for path in (directory, *(f"{directory}/{name}" for name in names)):
@@ -103,9 +104,10 @@ def _chown_checkpoint(state: Path, owner: Sequence[int]) -> None:
 
 
 def _open_console(state: Path, console: Path, owner: Sequence[int], replaced: Mapping[str, str]) -> Settings:
-    """Create the console PTY of a restored container, start its holder process, and return the CRIU settings for it.
+    """Create the console PTY of a container being restored, and return the CRIU settings that use it.
 
-    liblxc cannot pass a console to CRIU, because it creates its own only later.
+    Also starts the helper process that keeps the PTY open. liblxc cannot pass a console to CRIU, because it creates its
+    own only later.
     """
     info, known = state / "tty.info", state / "terminal"
     if info.exists():
@@ -123,9 +125,9 @@ def _open_console(state: Path, console: Path, owner: Sequence[int], replaced: Ma
 
 
 def _restore(arguments: Sequence[str], directory: Path, settings: Settings, script: str) -> subprocess.Popen[bytes]:
-    """Start `lxc-checkpoint` with our wrapper first in PATH as `criu`.
+    """Start `lxc-checkpoint` to restore a container, with a wrapper script first in PATH as `criu`.
 
-    It runs the wrapper after creating the cgroups.
+    `lxc-checkpoint` runs the wrapper after creating the cgroups.
     """
     own = directory / "bin"
     own.mkdir(exist_ok=True)

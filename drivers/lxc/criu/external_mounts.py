@@ -36,13 +36,16 @@ def is_same_on_host(name: str) -> bool:
 
 
 def check_mounts(state: Path) -> list[str]:
-    """Check that a checkpoint is safe to restore, and return the mounts that have the same path on the host.
+    """Check that a CRIU checkpoint is safe to restore.
 
     CRIU finds a bind mount of a disk's subdirectory, or a deleted-but-open file, by a path that other users of the disk
     can change. If it cannot recreate such a file, it deletes whatever has that name, as host root.
 
+    Returns:
+        The names of the container's mounts that come from the same path on the host.
+
     Raises:
-        DriverError: The checkpoint has such a mount or file, or init has a nested cgroup namespace.
+        DriverError: The checkpoint has an unsafe bind mount or deleted file, or init has a nested cgroup namespace.
     """
     found = list(mounts(state))
     if odd := next(_unsafe_mounts(found), None):

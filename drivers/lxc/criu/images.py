@@ -89,7 +89,11 @@ def _mounted(fields: Mapping[int, Any]) -> DumpedMount:
 
 
 def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
-    """Assign external mount names to a checkpoint's unnamed mounts. `names` is keyed by (device, root)."""
+    """Mark mounts in a checkpoint as external (provided by the host) by giving them CRIU mount names.
+
+    Args:
+        names: Maps a mount's (device number, root path) to its name. Mounts that already have a name are unchanged.
+    """
 
     def named(fields: Mapping[int, Any]) -> bytes:
         name = names.get((fields[_DEVICE], fields[_ROOT].decode()), "") if _NAME not in fields else ""
@@ -121,7 +125,11 @@ def _extend_mounts(images: Path, addition: Callable[[Mapping[int, Any]], bytes])
 
 
 def ghosts_without_suffix(images: Path) -> Iterator[str]:
-    """Yield the paths of deleted-but-open files and directories that CRIU would recreate without its ghost suffix."""
+    """Yield the paths of a checkpoint's deleted-but-open files that CRIU would recreate unsafely.
+
+    CRIU normally recreates such a "ghost" file under a name with a suffix. Directories and very long paths get no
+    suffix.
+    """
     with _reading(images):
         found = (dict(message) for image in images.glob("remap-fpath.img") for message in _messages(image))
         remaps = {fields[_FILE]: fields for fields in found}

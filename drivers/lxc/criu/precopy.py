@@ -17,8 +17,11 @@ _MAX_ROUNDS = 99
 
 
 class PrecopyLimits(NamedTuple):
-    """When to stop pre-copying: after `max_rounds` rounds, or once more than `goal` percent of the
-    memory is unchanged.
+    """Conditions that end the memory pre-copy of a live migration, whichever is met first.
+
+    Attributes:
+        goal: Stop once more than this percentage of the memory is unchanged since the previous round.
+        max_rounds: Maximum number of rounds.
     """
 
     goal: int

@@ -12,8 +12,11 @@ from typing import NamedTuple
 
 
 class Settings(NamedTuple):
-    """Argument corrections: `replaced` maps a prefix of a liblxc argument to its replacement, and `more`
-    is appended.
+    """Corrections to the command line that liblxc passes to `criu restore`.
+
+    Attributes:
+        replaced: Maps the prefix of an argument to the argument that replaces it.
+        more: Arguments to append.
     """
 
     replaced: Mapping[str, str] = {}

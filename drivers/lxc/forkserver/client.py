@@ -164,7 +164,7 @@ class Channel:
 
 
 def _interposer() -> str:
-    """Return the path of the library built from `interposer.c`.
+    """Return the path of the `LD_PRELOAD` library for the fork server, built from `interposer.c`.
 
     Raises:
         DriverError: The library has not been built.

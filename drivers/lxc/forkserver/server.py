@@ -88,7 +88,10 @@ def main() -> None:
 
 
 def _check_interposer() -> None:
-    """Exit unless `interposer.c` is loaded, and keep it out of the hooks and tools that liblxc executes."""
+    """Exit unless the fork server's `LD_PRELOAD` library (`interposer.c`) is loaded.
+
+    Also unsets `LD_PRELOAD`, so that the hooks and tools that liblxc executes do not load the library.
+    """
     # The dynamic linker only prints a warning when it cannot load a library from LD_PRELOAD.
     if not hasattr(_libc, "lxd_node_guard_exec"):
         sys.exit("The liblxc interposer was not loaded. Reinstall lxd-node")
@@ -116,7 +119,7 @@ def _worker_loop(requests: socket.socket, report: int, spawner: int) -> None:
 
 
 def _serve(descriptors: Sequence[int]) -> bool:
-    """Serve one request, and return whether this process is still clean enough to serve another."""
+    """Serve one request from the daemon, and return whether this worker process can be reused."""
     channel = socket.socket(fileno=descriptors[0])
 
     def answer(name: str, value: object = "", *passed: int) -> None:
@@ -289,7 +292,7 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
 
 
 def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: int) -> int:
-    """Create a process in the container that runs `_exec_command`, and return its PID."""
+    """Use liblxc attach to create the process that will execute a command in a container; return its PID."""
     stdin, stdout, stderr = descriptors
     # The binding forks without PyOS_BeforeFork. From Python 3.13 on, the child then aborts when it releases locks that
     # were never acquired (https://github.com/lxc/python3-lxc/issues/35).
@@ -314,7 +317,7 @@ def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: 
 
 
 def _exec_command(request: Request) -> None:
-    """Exec the command once the parent confirms that this process has init's namespaces.
+    """Execute the requested command in the container, once the parent process has verified its namespaces.
 
     The working directory is entered here, with no descriptors open. liblxc would enter it as host root, and a symlink
     could lead to /root or /proc/self/fd.
@@ -381,7 +384,7 @@ def _set_cgroup_item(request: Request, descriptors: Sequence[int], answer: Answe
 
 
 def _lock(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
-    """Reply with a copy of a detached mount whose flags are locked."""
+    """Reply with a copy of the passed detached mount on which container root cannot clear flags like `ro`."""
     from lxdnode.drivers.lxc import locked_mounts  # Imported here because no other request needs it.
 
     answer("locked", "", locked_mounts.lock(descriptors[0], request["pid"]))

@@ -44,7 +44,9 @@ async def find(device: Path, label: str) -> str:
 
 
 async def reserve_device_end(mount_point: Path) -> None:
-    """Shrink an adopted, mounted btrfs file system so that the end of each device is unused, as in pools created here.
+    """Shrink an existing, mounted btrfs file system so that the last MiB of each device is unused.
+
+    Pools that this daemon formats leave the same space free, so that a container cannot forge a RAID superblock there.
 
     Raises:
         DriverError: Resizing failed, for example below the kernel's minimum of 256 MiB.

@@ -77,9 +77,10 @@ class Btrfs(Dir, StreamingDriver):
         return own.config
 
     async def _make_file_system(self) -> tuple["Btrfs", bool]:
-        """Create or find the pool's file system.
+        """Create the pool's btrfs file system, or find the existing one.
 
-        Returns a driver with the final configuration, and whether it is new.
+        Returns:
+            A driver with the pool's final configuration, and whether the file system was newly created.
         """
         if self._uuid:
             if not await disk.exists(self._uuid):
@@ -100,8 +101,9 @@ class Btrfs(Dir, StreamingDriver):
         return self._with_config(source=str(self._file), size=size), is_new
 
     async def _create_in_directory(self) -> dict[str, str]:
-        """Create the pool in a directory. An existing empty directory is replaced by a subvolume, which can be listed
-        and deleted.
+        """Create the pool in a directory of an existing btrfs file system.
+
+        If the directory exists and is empty, it is replaced by a subvolume, which can be listed and deleted.
         """
         self._check_source()
         if await disk.uuid_of(self.source):
@@ -125,8 +127,9 @@ class Btrfs(Dir, StreamingDriver):
         self._file.unlink(missing_ok=True)
 
     async def mount(self) -> None:
-        """Mount the pool, or remount it with the current options. A directory-based pool keeps its file system's
-        options.
+        """Mount the pool, or remount it with the current `btrfs.mount_options`.
+
+        A pool in a directory of an existing file system keeps that file system's options.
         """
         if self._is_in_directory:
             await super().mount()
@@ -209,7 +212,10 @@ class Btrfs(Dir, StreamingDriver):
         return isinstance(other, Btrfs) and subvolumes.file_system(other.mount_point) == own
 
     def _prefers_streams(self, origin: Driver) -> bool:
-        """Prefer streams only between file systems. Within one, a snapshot shares its data with the original."""
+        """Return whether to copy from the pool `origin` with `btrfs send`: only if it is another file system.
+
+        Within one file system, a snapshot is better because it shares its data with the original.
+        """
         return origin.mount_point != self.mount_point and not self._shares_file_system(origin)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
@@ -243,7 +249,10 @@ class Btrfs(Dir, StreamingDriver):
 
 
 def _replace(path: Path, fresh: Path, before: Path) -> None:
-    """Move `path` to `before` and `fresh` to `path`, in one thread so that cancellation cannot separate the renames."""
+    """Replace the subvolume at `path` with `fresh`, moving the old subvolume to `before`.
+
+    Both renames run in one thread, so that cancellation cannot separate them.
+    """
     if path.exists():
         subvolumes.rename(path, before)
     subvolumes.rename(fresh, path)

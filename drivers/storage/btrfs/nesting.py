@@ -90,7 +90,12 @@ def snapshot(source: Path, target: Path) -> bool:
 
 
 def insert_nested(volume: Path, parts: Mapping[NestedSubvolume, Path]) -> None:
-    """Insert snapshots of other subvolumes into a volume that nobody else can reach, leaving it writable.
+    """Recreate a volume's nested subvolumes as snapshots of separately stored subvolumes.
+
+    The volume must not be reachable by anyone else yet. It is left writable.
+
+    Args:
+        parts: Maps each nested subvolume to the path of the subvolume that holds its data.
 
     Raises:
         DriverError: A target path is occupied or its parent directory is missing.
@@ -101,8 +106,12 @@ def insert_nested(volume: Path, parts: Mapping[NestedSubvolume, Path]) -> None:
 
 
 def _insert(volume: Path, parts: Mapping[NestedSubvolume, int], *, expect_placeholder: bool = False) -> None:
-    """Snapshot subvolumes, by ID, into a volume. With `expect_placeholder`, each must replace its placeholder
-    directory.
+    """Create nested subvolumes in a volume as snapshots of existing subvolumes.
+
+    Args:
+        parts: Maps each nested subvolume to the ID of the subvolume to snapshot.
+        expect_placeholder: Require each target to be the empty directory that btrfs leaves in a snapshot in place of a
+            nested subvolume.
     """
     with wrap_errors(f"Failed to insert a nested btrfs subvolume into {volume}"), opened(volume) as top:
         subvolumes.set_read_only(top, False)
@@ -120,9 +129,9 @@ def _insert(volume: Path, parts: Mapping[NestedSubvolume, int], *, expect_placeh
 
 
 def extract_nested(volume: Path, destination: Callable[[NestedSubvolume], Path]) -> None:
-    """Move the nested subvolumes of a volume that nobody else can reach to the paths that `destination` returns.
+    """Move each nested subvolume out of a volume, to the path that `destination` returns for it.
 
-    They are left writable.
+    The volume must not be reachable by anyone else. The moved subvolumes are left writable.
     """
     found = find(volume)
     set_read_only(volume, found.values(), False)

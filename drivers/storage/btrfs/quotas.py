@@ -79,8 +79,9 @@ def rescan_after_snapshot(path: Path) -> None:
 
 
 def resume(path: Path) -> None:
-    """Start a quota rescan, without waiting for it, if accounting has stopped, such as after deleting a
-    huge snapshot.
+    """Start a btrfs quota rescan in the background if the kernel has stopped quota accounting.
+
+    That happens, for example, after a huge snapshot is deleted.
     """
     if _read(_qgroups_directory(path) / "inconsistent"):
         with (

@@ -18,9 +18,9 @@ _PREFIX = ".base."
 
 @dataclass(frozen=True)
 class SendParent:
-    """A cached send parent, identified by the container's ID and a random move ID that both members share.
+    """A snapshot kept after a container move, so that the next move can use an incremental `btrfs send`.
 
-    Neither ID contains a dot.
+    It is identified by the container's ID and a random move ID that both members share. Neither ID contains a dot.
     """
 
     pool: Driver
@@ -45,10 +45,13 @@ def list_all(pool: Driver) -> list[SendParent]:
 
 @asynccontextmanager
 async def renewing(new: SendParent, last: str) -> AsyncIterator[staging.StagingArea]:
-    """Yield the staging directory for a move, containing the cached parent from the move `last` if it exists.
+    """Yield a staging subvolume for a container move, and keep it as the next move's `btrfs send` parent.
 
-    If the block succeeds, the directory becomes the cached parent `new`. The container's older ones are deleted either
-    way.
+    It is kept only if the `async with` block succeeds. The container's older cached parents are deleted either way.
+
+    Args:
+        new: Identity under which the staging subvolume is kept.
+        last: ID of the previous move. Its cached parent, if it exists, is placed in the staging subvolume.
     """
     for other in list_all(new.pool):
         if other.container == new.container and other.move != last:

@@ -46,15 +46,24 @@ class StagingArea:
         return Volume(Kind.IMAGE, str(Path(self.name, inner)))
 
     async def copy(self, volumes: Sequence[Volume], still: Freezer | None = None) -> list[Path]:
-        """Copy volumes into the staging subvolume and return the copies' paths. `still` applies to the last volume."""
+        """Copy volumes into the staging subvolume and return the copies' paths.
+
+        Args:
+            still: Freezes the running container while the last volume is copied.
+        """
         copies = [self.volume(f"{NEW}/{number}") for number in range(len(volumes))]
         await self.pool.copy_volumes(volumes, copies, still=still)
         return [self.pool.path(copy) for copy in copies]
 
     async def split(self, copies: Sequence[Path], fits: Callable[[Layout], bool]) -> Layout:
-        """Move nested subvolumes out of the copies, because each needs its own stream, and return their layout.
+        """Move nested subvolumes out of staged volume copies, because each needs its own send stream.
 
-        If `fits` says that the receiver cannot handle the layout, they become plain directories instead.
+        Args:
+            fits: Returns whether the receiver can handle the given nested subvolumes. If not, they become plain
+                directories instead.
+
+        Returns:
+            For each copy, the nested subvolumes that were moved out.
         """
         layout = await trio.to_thread.run_sync(lambda: [list(nesting.find(copy)) for copy in copies])
         is_kept = not any(layout) or fits(layout)
@@ -73,7 +82,7 @@ class StagingArea:
         await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # A rename can block; see `Dir.rename_volume`.
 
     async def send(self, volumes: Sequence[Volume], *, flat: bool = False) -> AsyncGenerator[bytes, None]:
-        """Stream volumes, omitting data that is already in the cached parents.
+        """Yield the `btrfs send` streams of volumes, incremental to snapshots kept from the last move if any.
 
         Args:
             flat: Convert nested subvolumes to directories, for a receiver that does not support them.
@@ -90,7 +99,7 @@ class StagingArea:
                     yield block
 
     def _send_parents(self, volumes: Sequence[Volume], copies: Sequence[Path]) -> list[Path | None]:
-        """Choose the send parent of each copy.
+        """Choose the parent subvolume (`btrfs send -p`) for each staged volume copy, or None for a full stream.
 
         A snapshot that arrived with the last move uses its cached original. Newer snapshots and the container form a
         chain that starts at the cached container.
@@ -118,8 +127,9 @@ class StagingArea:
 
 
 def _extracted_path(volume: Path, inner: NestedSubvolume) -> Path:
-    """Return the path of a nested subvolume while it is outside its volume. The name is a hash, so users cannot choose
-    it.
+    """Return the path at which a nested subvolume is stored after being moved out of its volume.
+
+    The name is a hash, so that users cannot choose it.
     """
     return volume.with_name(f"{volume.name}.{hashlib.sha256(os.fsencode(inner.path)).hexdigest()}")
 

@@ -54,7 +54,7 @@ def _send_command(path: Path, base: Path | None) -> list[str | Path]:
 
 
 def encode_layout(layout: Layout) -> bytes:
-    """Encode the nested subvolume layout that precedes the streams of a transfer."""
+    """Encode the list of each volume's nested subvolumes, which is sent before the btrfs send streams."""
     text = json.dumps(layout).encode()
     return _LAYOUT_HEADER.pack(_LAYOUT_MARKER, len(text)) + text
 

@@ -113,8 +113,9 @@ class RbdDevices:
         return filter(None, (_image_of(entry, self.access.pool) for entry in _entries()))
 
     def _recorded(self) -> list[str]:
-        """Return the images that this member has recorded as mapped. A long name whose device is gone appears as its
-        hash.
+        """Return the names of the RBD images that this member has recorded as mapped.
+
+        If an image's name is too long for a file name and its device is gone, its hash is returned instead.
         """
         images = {_link_name(name): name for name in self._on_host()}
         return (

@@ -197,7 +197,10 @@ class Ceph(BlockDriver, StreamingDriver):
         return path
 
     async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
-        """Return whether a stream can create `target`. Like a clone, it carries the source's file system as it is."""
+        """Return whether an RBD stream of `source` would have the file system type and size `target` needs.
+
+        Like a clone, a stream carries the source's file system unchanged.
+        """
         return await origin._filesystem_type(source) == self._filesystem_type_for(target) and await origin._can_clone(
             source, target
         )

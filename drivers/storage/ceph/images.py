@@ -94,7 +94,10 @@ class RbdImages:
         return str(found.get("parent", {}).get("image", ""))
 
     async def delete(self, name: str) -> None:
-        """Delete an RBD image if it is listed. An unlisted name may be a stale alias of another image."""
+        """Delete an RBD image if it exists. If it still has clones, it is renamed and deleted with the last.
+
+        Only names that `rbd ls` lists are deleted, because an unlisted name may be a stale alias of another image.
+        """
         names = await self.names()
         if name not in names:
             return
@@ -129,7 +132,7 @@ class RbdImages:
         return True
 
     async def delete_stale(self) -> None:
-        """Delete this member's leftover temporary snapshots, and zombies without clones.
+        """Delete this member's leftover temporary RBD snapshots, and deleted images whose clones are all gone.
 
         No clone may be in progress.
         """

@@ -101,9 +101,9 @@ async def _export(images: RbdImages, snapshot: str) -> AsyncGenerator[bytes, Non
 
 
 async def _changes(source: _Reader, digests: dict[int, bytes]) -> AsyncGenerator[bytes, None]:
-    """Yield the diff records that turn the previous image into this one.
+    """Yield RBD diff records for the blocks of the image in `source` that differ from the last image sent.
 
-    `digests` holds the previous image's block hashes by offset, and is updated to this image's.
+    `digests` holds the last image's block hashes by offset, and is updated to this image's.
     """
     await source.expect(_BANNER + _NAME)
     await source.text()  # Drop the snapshot name, or the receiver would create a snapshot.
@@ -124,8 +124,9 @@ async def _changes(source: _Reader, digests: dict[int, bytes]) -> AsyncGenerator
 
 
 async def _blocks(source: _Reader, size: int) -> AsyncGenerator[tuple[int, bytes], None]:
-    """Yield an image's data as aligned (offset, block) pairs. Ceph's own extents differ between images with the same
-    data.
+    """Yield an RBD image's data as aligned 1 MiB (offset, block) pairs.
+
+    Ceph's own extents cannot be compared, because they differ between images with the same data.
     """
     start, block = -1, bytearray()
     while extent := await source.extent():

@@ -152,8 +152,11 @@ class Datasets:
         return next((clones.split(",") for [clones] in found if clones not in ("", NONE)), [])
 
     async def require_no_foreign(self, *, include_datasets: bool) -> None:
-        """Raise `DriverError` if a volume has foreign clones or, with `include_datasets`, if the base contains foreign
-        datasets.
+        """Raise `DriverError` if deleting the pool would affect ZFS datasets that are not its volumes.
+
+        Args:
+            include_datasets: Also reject unrelated datasets under the pool's root dataset. Unrelated clones of volumes
+                are always rejected.
         """
         found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,clones", self.base)
         for snapshot, clones in found:

@@ -150,7 +150,14 @@ class Zfs(MountingDriver, StreamingDriver):
                     await self.delete_volume(copy)
 
     async def save(self, copies: Sequence[Volume], files: Sequence[Path]) -> None:
-        """Write the ZFS streams of an optimized backup. The first copy is synced to each of the others in turn."""
+        """Write one ZFS send stream per volume to `files`, for an optimized backup.
+
+        LXD's format needs incremental streams of a single dataset, so the first volume is overwritten with the contents
+        of each later one in turn and snapshotted.
+
+        Args:
+            copies: Temporary clones of the volumes to back up, oldest first.
+        """
         line, base = copies[0], ""
         async with AsyncExitStack() as stack:
             for copy, file in zip(copies, files, strict=True):

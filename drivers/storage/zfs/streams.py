@@ -57,13 +57,15 @@ async def _plan(datasets: Datasets, ends: Sequence[str]) -> list[tuple[str, str 
 
 
 def plan(ends: Sequence[str], origins: Mapping[str, str], created: Mapping[str, int]) -> list[tuple[str, str | None]]:
-    """Choose the snapshots to send and the incremental base of each, or None for a full stream.
-
-    These are the snapshots in `ends`, plus the newest common ancestor of each group of them.
+    """Choose which ZFS snapshots to send, so that data shared between volumes is transferred only once.
 
     Args:
+        ends: Snapshots that must arrive. The newest common ancestor of each group of them is sent too.
         origins: The snapshot from which each dataset was cloned.
         created: The creation transaction number of each snapshot.
+
+    Returns:
+        (snapshot, incremental base) pairs in sending order. The base is None for a full stream.
     """
     ancestries = [_ancestry(end, origins, created) for end in ends]
     common: dict[frozenset[int], str] = {}
@@ -79,7 +81,10 @@ def plan(ends: Sequence[str], origins: Mapping[str, str], created: Mapping[str, 
 
 
 def _ancestry(end: str, origins: Mapping[str, str], created: Mapping[str, int]) -> dict[str, str]:
-    """Return a snapshot's ancestry, newest first: for each dataset, the latest snapshot that it descends from."""
+    """Map each dataset in a snapshot's chain of clone origins to the snapshot that it descends from there.
+
+    The result starts with the snapshot `end` itself and goes back in time.
+    """
     way = {}
     while end in created:  # Stop at origins outside the pool.
         way[_dataset(end)] = end

@@ -109,8 +109,10 @@ class Listing:
 
 
 def listing(server: str, products: Iterable[Products]) -> Listing:
-    """Build a listing from simplestreams product lists. Each alias goes to the newest image of the first release with
-    it.
+    """Build the index of a server's images and aliases from its simplestreams product lists.
+
+    If several releases have the same alias, the first in sort order gets it. The alias points to that release's newest
+    image.
     """
     listed = [one for each in products for one in _listed(server, each)]
     # Truncate the names: they are compared for every version, and the sort holds the GIL.

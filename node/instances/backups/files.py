@@ -10,6 +10,9 @@ def backup_path(state: Path, id: str) -> Path:
 
 
 def remove(state: Path, ids: Iterable[str]) -> None:
-    """Remove backup files. Their database records are deleted together with the container's."""
+    """Remove the backup files with the given IDs, but not their database records.
+
+    The records are deleted together with the container's record.
+    """
     for id in ids:
         backup_path(state, id).unlink(missing_ok=True)

@@ -42,7 +42,7 @@ class BackupInstance(msgspec.Struct):
 
 
 def to_backup_instance(found: Expanded) -> BackupInstance:
-    """Convert an expanded container or snapshot to its `backup.yaml` entry."""
+    """Convert a container or snapshot to its `backup.yaml` entry."""
     return BackupInstance(
         name=found.name,
         architecture=found.container.architecture,

@@ -238,7 +238,10 @@ def spec_from_backup(name: str, saved: BackupInstance, pool: str) -> instance_db
 
 
 def _with_new_name(container: instance_db.ContainerSpec, name: str) -> instance_db.ContainerSpec:
-    """Return the request with a new name and no volatile MAC addresses, since the original may still exist."""
+    """Return a container specification with a new name and without its volatile MAC addresses.
+
+    The addresses are dropped because the original container may still exist.
+    """
     config = {key: value for key, value in container.config.items() if not _HWADDR_KEY.fullmatch(key)}
     return replace(container, name=name, config=config)
 

@@ -86,7 +86,7 @@ class Checkpoints:
     async def prepare_restore(
         self, id: str, parts: Iterable[Part], undo: Rollback, held: bool
     ) -> checkpoint.Checkpoint:
-        """Create the host-side interfaces for a restore, and return the checkpoint to restore from.
+        """Create the host-side network interfaces for a CRIU restore, and return the checkpoint to restore.
 
         Args:
             held: Leave the restored processes frozen.
@@ -115,7 +115,10 @@ class Checkpoints:
         await fsutil.remove(self.checkpoint_path(id))
 
     async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
-        """Pre-dump the memory of a running container iteratively, in preparation for `checkpointed`.
+        """Pre-dump a running container's memory in rounds before its final checkpoint.
+
+        Returns:
+            The number of pages written in each round.
 
         Raises:
             DriverError: A pre-dump failed.
@@ -183,7 +186,7 @@ class Checkpoints:
         return ContainerPaths(self._node.directory, live.running.name)
 
     def clear_intent(self, id: str) -> None:
-        """Delete a container's checkpoint intent record."""
+        """Delete the crash recovery record of a container's checkpoint."""
         self._node.local_state.delete(CHECKPOINTS, id)
 
     async def recover(self, running: Collection[str]) -> None:

@@ -216,13 +216,16 @@ class DeviceManager:
         live.devlxd_events.publish_device_event("added", plug.name, plug.entry)
 
     def _save_pending(self, found: Expanded, live: ContainerHandle, name: str, attached: AttachedDevice) -> None:
-        """Save a device's parts before adding them, so that the next daemon process can remove them after a crash."""
+        """Record a device's mounts, NICs and other resources on disk before they are attached.
+
+        The next daemon process can then remove them after a crash.
+        """
         _check_not_ended(live)
         live.attached_devices[name] = attached
         live.save_attached_devices(self._paths(found).attached_devices)
 
     async def _detach_obsolete(self, found: Expanded, live: ContainerHandle, wanted: Mapping[str, Device]) -> None:
-        """Detach all devices that cannot stay attached.
+        """Detach a running container's devices that were removed or cannot be updated in place.
 
         Container root can make a detach fail, so the first DriverError is raised only after all devices were tried.
         """
@@ -242,7 +245,7 @@ class DeviceManager:
         live.devlxd_events.publish_device_event("removed", name, entry)
 
     async def _remove_parts(self, found: Expanded, live: ContainerHandle, name: str) -> None:
-        """Remove all existing parts of a device.
+        """Remove a device's mounts, NICs, proxies and cgroup rules from a running container.
 
         A device without cgroup rules does not wait for liblxc, which other processes can block.
         """
@@ -270,7 +273,7 @@ class DeviceManager:
         live.devlxd_events.publish_device_event("updated", plug.name, plug.entry)
 
     async def _sync_matching_nodes(self, found: Expanded, live: ContainerHandle, plug: DeviceContext) -> None:
-        """For a device that matches many host nodes, attach the new matches and detach those that have disappeared."""
+        """Attach host device nodes that newly match a device, and detach the nodes that have disappeared."""
         attached, parts = live.attached_devices[plug.name], await trio.to_thread.run_sync(_start, plug)
         for part in [part for part in attached.parts if part not in parts]:
             await self._remove(live, plug.name, part)
@@ -437,7 +440,10 @@ def _start(plug: DeviceContext) -> list[Part]:
 
 
 def lxc_parts(attached: Mapping[str, AttachedDevice]) -> list[device_parts.Part]:
-    """Return the device parts that LXC sets up at start. Proxies are started afterwards."""
+    """Return the mounts, NICs and cgroup rules that LXC sets up for devices when a container starts.
+
+    Proxies are left out, because they are started afterwards.
+    """
     return [part for one in attached.values() for part in one.parts if not isinstance(part, Forward)]
 
 

@@ -43,7 +43,10 @@ class LxcfsWatcher:
         return {LXCFS: self._found} if self._found else {}
 
     async def run(self, spawner: ForkServer, running: Mapping[str, ContainerHandle]) -> None:
-        """Monitor lxcfs until cancelled. A container with hung files does not block the others."""
+        """Poll lxcfs and repair its mounts in running containers, until cancelled.
+
+        A container with hung files does not block the other containers.
+        """
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(_POLL_INTERVAL)

@@ -112,7 +112,12 @@ class Registration:
             self._enqueue(id, identifiers, _MIN_RETRY_DELAY)
 
     def schedule_sync(self, *found: Expanded) -> None:
-        """Schedule a background MAAS update for a container, given its current or previous versions."""
+        """Schedule a background update of a container's MAAS device.
+
+        Args:
+            *found: The current or previous versions of the container, whose names and MAC addresses identify the
+                device.
+        """
         if any(_has_maas_nic(one.devices) for one in found) and self._client() is not None:
             self._enqueue(found[0].id, device_identifiers(*found), 0)
 

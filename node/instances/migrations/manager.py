@@ -67,12 +67,20 @@ class Migrations:
         self._containers = containers
 
     def require_criu(self, side: Literal["source", "destination"]) -> None:
-        """Raise NodeError if CRIU is not installed on this server, which is the given side of a live migration."""
+        """Raise NodeError if CRIU, which live migration requires, is not installed on this server.
+
+        Args:
+            side: This server's role in the migration, for the error message.
+        """
         if not self._containers.runner.checkpoints.is_available():
             raise NodeError(_NO_CRIU.format(side))
 
     def is_live(self, id: str, wanted: bool) -> bool:
-        """Return whether a migration will be live: it was requested, and the container is running."""
+        """Return whether a migration will be live, which requires `wanted` and a running container.
+
+        Raises:
+            NodeError: The migration would be live, but CRIU is not installed.
+        """
         if not wanted or self._containers.runner.live(id) is None:
             return False
         self.require_criu("source")

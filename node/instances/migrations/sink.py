@@ -35,9 +35,9 @@ class ContainerSink:
     """Receives a container's volumes and metadata from a migration source.
 
     Args:
-        reserved: Called once the container's name is reserved.
+        on_reserved: Called once the container's name is reserved.
         live: Accept a live migration.
-        stored: Accept the checkpoints of stateful snapshots.
+        with_checkpoints: Accept the checkpoints of stateful snapshots.
     """
 
     def __init__(

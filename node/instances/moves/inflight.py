@@ -22,7 +22,7 @@ class Sender:
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """Record the error of a block that sends data."""
+        """Mark the `with` block as sending a move's data, and save its DriverError message for `failure`."""
         self._idle = idle = trio.Event()
         try:
             yield
@@ -77,7 +77,7 @@ class Transfers:
 
     @contextmanager
     def sender(self, id: str) -> Iterator[Sender]:
-        """Collect the errors of `sending` while the target member of a move fetches a container."""
+        """Register and yield a `Sender`, which records source-side errors while a container is being moved."""
         self._senders[id] = sender = Sender()
         try:
             yield sender
@@ -85,7 +85,7 @@ class Transfers:
             del self._senders[id]
 
     def sending(self, id: str) -> AbstractContextManager[None]:
-        """Report the error of a block that sends a container's data to the move that is waiting for it, if any."""
+        """Return a context manager that reports errors in sending a container's data to its move, if any."""
         return self._senders.get(id, Sender()).sending()
 
     def cancel_incoming(self, id: str) -> bool:

@@ -20,7 +20,7 @@ logger = structlog.get_logger(__name__)
 
 
 def checkpoint_failure(name: str, cause: DriverError) -> DriverError:
-    """Return the error for a container that CRIU could not checkpoint, with the alternative to a live migration."""
+    """Build the error for a failed live migration checkpoint, which suggests a stateless copy or a stop."""
     return DriverError(
         f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
         f'("lxc stop {name}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'

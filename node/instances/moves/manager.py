@@ -191,7 +191,10 @@ class Moves:
         await self._finalize_or_defer(id)
 
     async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> None:
-        """Run a pre-copy pass while the container runs. A forced stop aborts it, since container root can stall it."""
+        """Copy a running container's data to the target member before the final pass of a live move.
+
+        A forced stop aborts the copy, because container root can stall it.
+        """
         with self._containers.transfers.outgoing(id) as scope, interruptible():
             await self._request_receive(id, target, handover)
         if scope.cancelled_caught:
@@ -295,7 +298,7 @@ class Moves:
 
     @asynccontextmanager
     async def _shared_move_intent(self, id: str, side: Literal["receive", "take"]) -> AsyncIterator[None]:
-        """Keep a move intent record while the block takes over a container on a shared pool."""
+        """Lock a container and keep a crash recovery record while the block takes it over on a shared pool."""
         async with self._node.locks.hold(id, "move"), Rollback() as undo:
             container = self._get(id)
             self._node.local_state.put(
@@ -487,12 +490,12 @@ class Moves:
         return True
 
     async def _finalize(self, id: str) -> bool:
-        """Roll back a move, or delete the local data if the container is now on another member or pool.
+        """Clean up after a move: roll it back if it did not commit, and delete any unused local data.
 
         The target keeps the data it received until the move has ended, because its final transaction may still commit.
 
         Returns:
-            True if the container stays here, and in its original pool.
+            True if the container stays on this member, and in its original pool.
         """
         intent = self._node.local_state.get(MOVES, id, MoveIntent)
         if intent is None:
@@ -570,9 +573,12 @@ class Moves:
         return await self._transact(f"member:{me}", lambda tx: move_db.roll_back(tx, id, owner or me))
 
     async def _finalize_or_defer(self, id: str) -> bool:
-        """Finalize or roll back a move, and return False if the container has left.
+        """Clean up after a container move, or defer the cleanup if the move's outcome is not known yet.
 
-        If the outcome cannot be determined now, this continues in the background and the container stays busy.
+        A deferred cleanup is retried in the background, and the container stays busy meanwhile.
+
+        Returns:
+            False if the container is known to have left this member or its original pool.
         """
         try:
             return await self._finalize(id)

@@ -53,9 +53,13 @@ class AddressGuard:
         return [*((id, _addresses(_attached_nics(live))) for id, live in self._live.items()), *self._reserved]
 
     async def allocate(self, id: str, *, in_use: bool) -> Expanded:
-        """Allocate the addresses that a container's IP filters need, and return the container.
+        """Allocate IP addresses to a container's IP-filtered NICs, and return the updated container.
 
-        A quorum is needed only if an address changes. For `in_use`, see `allocations.allocate`."""
+        A quorum is needed only if an address changes.
+
+        Args:
+            in_use: The container is running with its addresses, so it keeps them while they are in the DHCP range.
+        """
         found = expand(self._node.store.view(), id)
         names = {nic.parent for nic, _keys in allocations.nics_needing_addresses(found)}
         if not names:
@@ -121,7 +125,7 @@ class AddressGuard:
                 _check_no_overlap(wanted, addresses)
 
     def _remote_conflicts(self, found: Expanded, wanted: Addresses) -> Iterator[tuple[str, Addresses]]:
-        """Yield the containers of other members that have one of these addresses on a network that spans members."""
+        """Yield other members' containers that have an address in `wanted` on a network spanning members."""
         view = self._node.store.view()
         shared = {address for address in wanted if _spans_members(view, address[0])}
         for id, container in view.all(CONTAINERS) if shared else ():

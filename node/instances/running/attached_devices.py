@@ -20,7 +20,7 @@ class AttachedDevice(msgspec.Struct, frozen=True):
     parts: list[Part]
 
     def can_stay_attached(self, new: Mapping[str, str]) -> bool:
-        """Return whether the device can stay attached with a new configuration, at most being updated in place."""
+        """Return whether the device can take the configuration `new` without being detached."""
         old = self.entry
         if not new or new["type"] != old.get("type"):
             return False

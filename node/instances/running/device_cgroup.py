@@ -55,12 +55,18 @@ class DeviceCgroup:
             self.wake()
 
     def wake(self) -> None:
-        """Wake the background task, because a host device appeared or disappeared or the container exited."""
+        """Wake the task that updates a container's device cgroup rules.
+
+        Call this when a host device appears or disappears, or the container exits.
+        """
         self._due.set()
 
     @contextmanager
     def attaching(self, name: str, entry: Mapping[str, str]) -> Iterator[None]:
-        """Treat a device as having the configuration `entry` while it is being attached and has none recorded."""
+        """Allow the cgroup rules of a device with configuration `entry` while the block attaches it.
+
+        The device has no recorded configuration until it is completely attached.
+        """
         self._attaching = {name: AttachedDevice(dict(entry), [])}
         try:
             yield
@@ -97,8 +103,10 @@ class DeviceCgroup:
                 self.wake()
 
     async def _set(self, writer: DeviceRuleWriter, forced: set[str]) -> None:
-        """Write the device rules that differ from the desired ones, plus those in `forced` regardless of
-        their state.
+        """Grant and revoke device cgroup rules until the container has exactly the desired rules.
+
+        Args:
+            forced: Rules to write even if they seem to be in the desired state.
         """
         if self._granted == self._desired_rules() and not forced and not self._lock.locked():
             return

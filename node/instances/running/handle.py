@@ -111,8 +111,7 @@ def listen(directory: Path) -> socket.socket:
 
     The directory is mounted into only one container, which identifies the client. Call this through `run_blocking`: a
     process in the container can list the directory into a buffer whose page fault never completes, which blocks file
-    creation
-    in it.
+    creation in it.
     """
     directory.mkdir(mode=0o755, exist_ok=True)
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -218,8 +217,9 @@ class ContainerHandle:
         self.target: Literal["stop", "reboot"] = "stop"
 
     async def serve_devlxd(self, directory: Path, handler: Callable[[], Awaitable[None]]) -> None:
-        """Run the devlxd handler `handler` until the container exits, creating the socket in `directory`
-        if necessary.
+        """Serve the devlxd API by running `handler` until the container exits.
+
+        The socket is created in `directory` if necessary.
         """
         with self.devlxd_scope:
             try:

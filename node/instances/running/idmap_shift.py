@@ -65,7 +65,10 @@ class Shifter:
         return self._node.local_state.names(self._kind)
 
     def clear_intent(self, id: str) -> None:
-        """Discard a volume's shift intent, because the shift is complete or the files were deleted or replaced."""
+        """Delete the crash recovery record of a volume's UID/GID shift.
+
+        Call this when the shift is complete, or the files were deleted or replaced.
+        """
         self._node.local_state.delete(self._kind, id)
 
     async def current_idmap(self, id: str, path: Path, recorded: IdMap) -> IdMap:

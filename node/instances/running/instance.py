@@ -32,7 +32,7 @@ class RunningInstance(Protocol):
 
     @property
     def is_hook(self) -> bool:
-        """Whether the instance was found while starting or stopping, so that `init` is a helper on the host."""
+        """Whether `init` is a hook process on the host, because the instance was found starting or stopping."""
 
     @property
     def is_start_incomplete(self) -> bool:
@@ -51,7 +51,7 @@ class RunningInstance(Protocol):
         """Kill the instance, even if it is frozen."""
 
     async def freeze(self, frozen: bool) -> None:
-        """Freeze or thaw all processes of the instance."""
+        """Freeze all processes of the instance if `frozen` is true, and thaw them otherwise."""
 
     def while_frozen(self) -> AbstractAsyncContextManager[None]:
         """Freeze the instance during the block. It stays frozen if the block is cancelled."""

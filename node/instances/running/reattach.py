@@ -25,7 +25,7 @@ logger = structlog.get_logger(__name__)
 
 
 class LiveContainers(Protocol):
-    """The methods of the runner that reattaching needs."""
+    """The `Runner` methods needed to resume supervising running containers after a daemon restart."""
 
     def live(self, id: str) -> ContainerHandle | None: ...
     def state(self, id: str) -> str: ...
@@ -65,7 +65,7 @@ class Reattacher:
                 yield expand(view, id), running
 
     async def sync_state_later(self, id: str, live: ContainerHandle) -> None:
-        """Call `sync_state` for a reattached container once its cgroups are available."""
+        """Wait for a reattached container's cgroups, then undo any leftover freeze and record its state."""
         await live.running.wait_for_cgroups()
         async with self._node.locks.hold(id, "take up"):
             try:
@@ -104,9 +104,10 @@ class Reattacher:
         self._reports.resume(gone)
 
     async def report_stopped(self) -> None:
-        """Mark as stopped the containers whose start turns out to have been committed as the previous daemon exited.
+        """Clean up and mark as stopped the containers that are recorded as running but are not.
 
-        They are not running, because an interrupted start is killed.
+        This covers starts that were committed just as the previous daemon process exited. Those containers are not
+        running, because an interrupted start is killed.
         """
         for id, name in self._recorded_but_not_running(self._node.store.view()).items():
             if self._reports.pending_report(id) is None and self._node.locks.holder(id) is None:
@@ -116,7 +117,7 @@ class Reattacher:
                         await self._reports.report_exited(id)
 
     def _recorded_but_not_running(self, view: View) -> dict[str, str]:
-        """Return the names, by ID, of this member's containers that are recorded as running but have no handle."""
+        """Return the names, by ID, of this member's containers that are recorded as running but are not."""
         return {
             id: container.name
             for id, container in view.all(CONTAINERS)

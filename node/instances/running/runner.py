@@ -84,9 +84,9 @@ class LiveUpdateQueue:
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_UPDATES)
 
     def schedule(self, id: str) -> LiveUpdate:
-        """Return an update of a container that starts after this call.
+        """Schedule a live update of a container, and return an object for awaiting its outcome.
 
-        The update runs even if nobody waits for it, and a failure is logged.
+        The update starts after this call. It runs even if nobody waits for it, and a failure is logged.
         """
         if id not in self._next:
             self._spawn(self._process_updates, id)
@@ -115,7 +115,9 @@ class LiveUpdateQueue:
 
 
 class Runner:
-    """Starts and supervises this member's containers. Its registry is complete once `discovered` is set.
+    """Starts and supervises this member's containers.
+
+    The `discovered` event is set once all containers that were already running have been found.
 
     Args:
         driver: Runs the containers' processes.
@@ -218,8 +220,9 @@ class Runner:
             logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
 
     def remove_runtime_files(self, name: str) -> None:
-        """Remove a container's device directory and AppArmor profile. Its logs stay until they expire or the name is
-        reused.
+        """Remove a container's device directory and AppArmor profile.
+
+        Its logs stay until they expire or the name is reused.
         """
         self.paths(name).remove()
         self.apparmor.remove(name)
@@ -408,7 +411,10 @@ class Runner:
                     return
 
     async def apply_locked(self, id: str) -> None:
-        """Apply a container's configuration as `apply` does. The caller must be inside `update_lock`."""
+        """Apply the configured AppArmor profile, limits and devices to a running container, without locking.
+
+        The caller must be inside `update_lock`.
+        """
         live = self._live.get(id)  # Read before any await: `update_lock` has not locked a container that starts later.
         found = await self._complete_nics(id) if live and live.running.alive else None
         await self._node.watermark.advance()  # Do this after reading the database, which can advance during the write.

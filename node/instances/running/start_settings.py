@@ -13,7 +13,7 @@ from lxdnode.node.instances.records import Expanded
 
 
 def apply_templates(found: Expanded, rootfs: Path, disk_map: str) -> None:
-    """Render the image templates for the pending trigger and for `start`.
+    """Render a container's image templates for `start` and for any trigger in `volatile.apply_template`.
 
     Args:
         disk_map: On-disk ID map of the rootfs, as JSON.

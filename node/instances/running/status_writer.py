@@ -213,7 +213,10 @@ class StatusWriter:
         self._pending.pop(id, None)
 
     async def _retry(self, id: str) -> None:
-        """Retry a pending report until it or a later one is committed. The actual state overrides the saved one."""
+        """Retry writing a container's queued status report to the database until no report is queued.
+
+        The container's actual state overrides the state in the report.
+        """
         while True:
             await trio.sleep(_RETRY_INTERVAL)
             async with self._node.locks.hold(f"report:{id}", "report"):
@@ -224,11 +227,11 @@ class StatusWriter:
                     await self._commit(id, msgspec.structs.replace(report, state=self._state(id)))
 
     def pending_report(self, id: str) -> StatusReport | None:
-        """Return a container's pending status report, or None."""
+        """Return a container's status report that is still waiting to be written to the database, or None."""
         return self._pending.get(id)
 
     def expand_with_pending(self, id: str) -> Expanded:
-        """Return a container with its pending status report applied, if it has one.
+        """Return a container with its profiles applied, including any status change not yet in the database.
 
         Raises:
             NotFound: The container does not exist.
@@ -239,9 +242,9 @@ class StatusWriter:
         return expand(tx, id)
 
     def pending_states(self) -> dict[str, str]:
-        """Return the actual state of each container that has a pending report, by ID."""
+        """Return the actual state, by ID, of each container whose status is not yet in the database."""
         return {id: self._state(id) for id in self._pending}
 
     def pending_stateful(self) -> dict[str, bool]:
-        """Return, by container ID, the `stateful` flag of each pending report that sets it."""
+        """Return, by container ID, the `stateful` flags that are still waiting to be written to the database."""
         return {id: report.stateful for id, report in self._pending.items() if report.stateful is not None}

@@ -56,8 +56,9 @@ class ConsoleSession:
         scope.cancel()
 
     async def _wait_for_exit(self, scope: trio.CancelScope) -> None:
-        """End the session when the container exits. The PTY does not signal this, because a helper process keeps it
-        open.
+        """Wait for the container to exit, then end the console session.
+
+        The PTY does not signal the exit, because a helper process keeps it open.
         """
         await self._live.ended.wait()
         scope.cancel()

@@ -222,7 +222,11 @@ class ExecSession:
 
 
 def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int, int]]:
-    """Create three pipes owned by a host UID and GID. Return the command's ends (stdin, stdout, stderr) and ours."""
+    """Create a command's stdin, stdout and stderr pipes, owned by the host UID and GID in `owner`.
+
+    Returns:
+        The command's three ends, and the daemon's three ends.
+    """
     stdin, ours = os.pipe()
     read_out, stdout = os.pipe()
     read_error, stderr = os.pipe()

@@ -68,7 +68,7 @@ def unfinished(view: View, member: int) -> Iterator[tuple[str, Container, str, S
 
 
 def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
-    """Return a snapshot as an expanded container named `CONTAINER/SNAPSHOT`.
+    """Return a snapshot in the form of a container named `CONTAINER/SNAPSHOT`, with its profiles applied.
 
     Raises:
         NotFound: The container no longer exists.

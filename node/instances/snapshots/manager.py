@@ -70,9 +70,11 @@ class Snapshots:
         expires_at: float | None = None,
         on_confirm: Callable[[Tx], None] = lambda tx: None,
     ) -> str:
-        """Create a snapshot as `create` does, for a caller that already holds the container's lock.
+        """Create a snapshot of a container whose lock the caller already holds, and return its name.
 
         Args:
+            name: "" to follow `snapshots.pattern`.
+            expires_at: A Unix time, 0 for never, or None to follow `snapshots.expiry`.
             on_confirm: Runs in the transaction that confirms the snapshot. If it raises, the snapshot is deleted.
         """
         id = str(uuid.uuid4())

@@ -74,7 +74,7 @@ class Scheduler:
                 self._wake.set()
 
     async def _scan(self) -> float:
-        """Start the jobs that are due, and return the Unix time of the next one."""
+        """Start the snapshot and expiry jobs that are due, and return the Unix time when the next job is due."""
         view, earliest = self._node.store.view(), math.inf
         for count, (id, container) in enumerate(view.all(CONTAINERS), 1):
             if container.member == self._node.member and container.phase == "created":
