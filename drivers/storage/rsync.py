@@ -39,11 +39,11 @@ _WRITE_ERROR = 11
 
 
 class Duplex(Protocol):
-    """Connection to the peer's rsync. `receive` returns b"" at EOF, and `recover` sends EOF."""
+    """Connection to the peer's rsync. `receive` returns b"" at EOF, and `send_eof` ends the stream."""
 
     async def receive(self) -> bytes: ...
     async def send(self, data: bytes) -> None: ...
-    async def recover(self) -> None: ...
+    async def send_eof(self) -> None: ...
 
 
 async def send(volume: Path, connection: Duplex, *, features: Collection[str] = (), limit: str = "") -> None:
@@ -128,7 +128,7 @@ async def _relay(
         if from_rsync is process.stdout and await process.wait() == _WRITE_ERROR:
             nursery.cancel_scope.cancel()
         else:
-            await connection.recover()
+            await connection.send_eof()
     await process.wait()
 
 

@@ -69,9 +69,9 @@ class FilesystemChannel:
         async with aclosing(stream):
             async for data in stream:
                 await self.send(data)
-        await self.recover()
+        await self.send_eof()
 
-    async def recover(self) -> None:
+    async def send_eof(self) -> None:
         try:
             await self._socket.send(END)
         except trio.BrokenResourceError:

@@ -242,7 +242,7 @@ class _Sender:
             if "migration_header" in self._btrfs_features:
                 files = FilesystemChannel(await self._sockets.get(FS_SOCKET), "subvolumes", self._report)
                 await files.send(encode_subvolumes([one for one, _stream in streams]))
-                await files.recover()
+                await files.send_eof()
             for one, stream in streams:
                 name = f"{native.name}/{one.snapshot}".rstrip("/")
                 await FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report).send_all(stream)

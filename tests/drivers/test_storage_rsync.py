@@ -27,7 +27,7 @@ class Side:
     async def send(self, data: bytes) -> None:
         await self._send.send(data)
 
-    async def recover(self) -> None:
+    async def send_eof(self) -> None:
         await self._send.send(b"")
 
 
