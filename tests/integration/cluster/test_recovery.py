@@ -53,6 +53,7 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
     for member in voters:
         member.kill()
     stale.start().wait_ready_without_quorum()
+    within(10, "the other spare has lost its leader", lambda: not best.get("/internal/cluster/status")["leader"])
 
     refused = stale.command("cluster", "recover", "--yes", check=False)
     assert refused.returncode == 2
@@ -232,6 +233,7 @@ def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Pat
         for member in members[:2]:
             member.kill()
         members[2].start().wait_ready_without_quorum()
+        within(10, "the newer member has lost its leader", lambda: not newer.get("/internal/cluster/status")["leader"])
         newer.command("cluster", "recover", "--yes")
         newer.post("/1.0/profiles", {"name": "after"})
         assert {"late", "after"} <= profiles(newer)
