@@ -101,8 +101,8 @@ async def connect_operation(
     """
     pin = http_client.pin(certificate)
     with _translate_handshake_errors(operation), unwrap_exception_groups():
-        async with trio.open_nursery() as nursery:
-            connect = partial(_connect, nursery, operation, pin=pin)
+        async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
+            connect = partial(_connect, nursery, streams, operation, pin=pin)
             sockets = {name: ClientWebsocket(await connect(secret)) for name, secret in secrets.items()}
             yield ClientWebsockets(sockets)
             for socket in sockets.values():
@@ -141,13 +141,16 @@ def _translate_handshake_errors(url: str) -> Iterator[None]:
         raise NodeError(f"Websocket handshake with {url} failed: {error}") from error
 
 
-async def _connect(nursery: trio.Nursery, operation: str, secret: str, pin: str) -> WebSocketConnection:
+async def _connect(
+    nursery: trio.Nursery, streams: AsyncExitStack, operation: str, secret: str, pin: str
+) -> WebSocketConnection:
     url = urlsplit(operation)
     if url.scheme not in ("https", "wss") or url.hostname is None:
         raise NodeError(f"Invalid operation '{operation}': it must be https://ADDRESS/1.0/operations/ID")
     try:
         with trio.fail_after(_CONNECT_TIMEOUT):
             stream = await http_client.connect_tls(url.hostname, url.port or 443, pin)
+            streams.push_async_callback(trio.aclose_forcefully, stream)  # So that the peer notices a failure at once.
             resource = f"{url.path}/websocket?secret={secret}"
             return await upgrade(nursery, stream, url.netloc, resource)
     except (OSError, trio.TooSlowError, trio.BrokenResourceError) as error:
