@@ -174,8 +174,8 @@ class Recovery:
                 # does not know this server yet has an older log.
                 with suppress(NodeError):
                     answer = await self._node.peers.request(number, "GET", "/internal/cluster/standing")
-                    stranger = answer.status == 403
-                    standings[number] = None if stranger else msgspec.convert(answer.metadata(), RaftPosition)
+                    is_rejected = answer.status == 403
+                    standings[number] = None if is_rejected else msgspec.convert(answer.metadata(), RaftPosition)
                 if self._sign_of_life(standings):
                     is_alive.set()
                 await trio.sleep(PROBE_INTERVAL)
