@@ -71,14 +71,12 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
 def main() -> None:
     """Fork the proxy process and report the result on stdout.
 
-    The PID file is written here so that it exists even if the daemon dies in the meantime.
+    The proxy writes its own PID file before it listens, so that a restarted daemon finds every running proxy.
     """
     forward = msgspec.json.decode(sys.stdin.buffer.read(), type=Forward, dec_hook=lambda kind, value: kind(value))
     reading, writing = os.pipe()
-    pid = os.fork()
-    if pid:
+    if os.fork():
         os.close(writing)
-        forward.file.write_text(f"{pid} {start_time(pid)}")
         status = os.read(reading, 4096).decode()
         if status != "ready":
             forward.file.unlink(missing_ok=True)
@@ -92,6 +90,7 @@ def main() -> None:
     os.setsid()
     os.chdir("/")
     try:
+        forward.file.write_text(f"{os.getpid()} {start_time(os.getpid())}")
         _serve(forward, int(sys.argv[1]), int(sys.argv[2]), writing)
     except Exception as error:
         with suppress(OSError):
