@@ -56,6 +56,10 @@ class ResultRecorder:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._run = Run(current_commit(), {})
+        if path and path.exists():  # A retry runs only some files, so the other results are kept.
+            earlier = msgspec.json.decode(path.read_bytes(), type=Run)
+            if earlier.commit == self._run.commit:
+                self._run.tests.update(earlier.tests)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
