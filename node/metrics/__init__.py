@@ -1,0 +1,1 @@
+"""Prometheus metrics of this member and its containers."""
