@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Protocol
+from urllib.parse import parse_qsl, urlencode
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -25,7 +26,9 @@ LOGIN_HEADER = "x-lxd-node-login"
 """Header with the revision of the key that signed the Candid login of a forwarded request's client."""
 ORIGIN_HEADER = "x-lxd-node-page"
 """Header with the origin of a forwarded cross-site browser request."""
-IDENTITY_HEADERS = frozenset({REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER})
+CLIENT_HEADER = "x-lxd-node-client"
+"""Header with the user name, protocol and address of a forwarded request's client, as a URL-encoded form."""
+IDENTITY_HEADERS = frozenset({CLIENT_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER})
 _CROSS_SITE_DENIED = (
     "not authorized: a cross-site request needs a trusted certificate and an origin allowed by "
     "core.https_allowed_origin"
@@ -56,14 +59,22 @@ def identify(trust: RequestAuthenticator, peer: Peer, headers: Mapping[str, str]
         int(headers.get(LOGIN_HEADER, "0")),
         headers.get(ORIGIN_HEADER),
     )
+    client = dict(parse_qsl(headers[CLIENT_HEADER], keep_blank_values=True)) if CLIENT_HEADER in headers else None
     return msgspec.structs.replace(
-        caller, author=requestor, trusted=UNTRUSTED_HEADER not in headers, login=login, origin=origin
+        caller,
+        author=requestor,
+        trusted=UNTRUSTED_HEADER not in headers,
+        login=login,
+        origin=origin,
+        forwarded_for=client,
     )
 
 
 def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
     """Return the headers that carry a caller's identity when a request is forwarded to another member."""
     headers = [(REQUESTOR_HEADER.encode(), caller.author.encode()), (LOGIN_HEADER.encode(), str(caller.login).encode())]
+    if client := caller.requestor:
+        headers.append((CLIENT_HEADER.encode(), urlencode(client).encode()))
     if caller.origin is not None:
         headers.append((ORIGIN_HEADER.encode(), caller.origin.encode("latin-1")))
     return headers if caller.trusted else [*headers, (UNTRUSTED_HEADER.encode(), b"1")]

@@ -162,6 +162,8 @@ ADDITIONAL = (
     Extension("snapshot_expiry", "full"),
     Extension("snapshot_expiry_creation", "full"),
     Extension("cloud_init", "full"),
+    Extension("event_location", "full"),
+    Extension("event_lifecycle_requestor_address", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

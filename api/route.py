@@ -8,8 +8,9 @@ from typing import Any, TypedDict, TypeVar, Unpack
 from quart import Blueprint
 from quart.wrappers import Response
 
-from lxdnode.api import responses
+from lxdnode.api import request_events, responses
 from lxdnode.api.request import CONTAINERS, INSTANCES, ApiRequest, current_request
+from lxdnode.node.store.lifecycle_events import attribute_to
 from lxdnode.node.trio_util import unwrap_exception_groups
 
 METHODS = ("GET", "PUT", "POST", "DELETE", "PATCH")
@@ -91,9 +92,16 @@ class ApiBlueprint(Blueprint):
         return declare
 
     def _add(self, route: Route) -> None:
+        event = request_events.REQUEST_EVENTS.get((route.method, route.path.replace(CONTAINERS, INSTANCES)))
+
         async def view(**_arguments: str) -> Any:
             with unwrap_exception_groups():
-                return await _run_handler(route, current_request(websocket=route.websocket))
+                request = current_request(websocket=route.websocket)
+                attribute_to(request.caller.author, request.caller.requestor)
+                response = await _run_handler(route, request)
+                if event is not None and response is not None and response.status_code < 400:
+                    await request_events.publish(event, request)
+                return response
 
         endpoint = f"{route.method} {route.path}".replace(".", "_")  # Quart reserves dots for blueprint names.
         self.routes[f"{self.name}.{endpoint}"] = route

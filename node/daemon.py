@@ -158,6 +158,7 @@ class _Daemon:
             keypair.remove(self._directory, "cluster")
         found = member_db.find_member(view, store.member)
         incarnation = found.incarnation if found else 0
+        self._events.location = lambda: member_db.name_of(store.view(), store.member)
         operations = Operations(nursery, store.member, incarnation, self._events.operation)
         return Node(self._directory, store, own, shown, operations)
 

@@ -23,8 +23,8 @@ async def listen(request: ApiRequest) -> None:
 
     With `since`, a log index or an event's `id`, the lifecycle events after that point are replayed first, without loss
     or duplicates and regardless of the member used. Events no longer in the history are reported as one event of type
-    `gap`. A replaying client is not disconnected for reading slowly. Cluster members receive only this member's own
-    events.
+    `gap`. A replaying client is not disconnected for reading slowly, and gets only the lifecycle events that have an
+    `id`. Cluster members receive only this member's own events.
     """
     types = frozenset(request.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
     local, since = request.caller.member is not None, _since(request.query.get("since", ""))

@@ -9,6 +9,7 @@ from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.instances.moves.manager import HandoverRequest
+from lxdnode.node.store.lifecycle_events import attribute_to
 
 blueprint = ApiBlueprint("internal_moves", __name__)
 
@@ -18,7 +19,9 @@ async def receive_container(request: ApiRequest) -> Response:
     """Fetch a container from the calling member and take ownership of it. Responds when the move is done."""
     if request.caller.member is None:
         raise Forbidden()
-    await request.services.containers.moves.receive(request.arguments["id"], await request.json(HandoverRequest))
+    handover = await request.json(HandoverRequest)
+    attribute_to(request.caller.author, handover.requestor)
+    await request.services.containers.moves.receive(request.arguments["id"], handover)
     return empty()
 
 

@@ -1,6 +1,8 @@
 """Types that identify a connection's peer and the authenticated caller of a request."""
 
+import pwd
 from contextvars import ContextVar
+from functools import cache
 from typing import Literal
 
 import msgspec
@@ -48,3 +50,31 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     """Revision of the secret that signed the caller's Candid login, or 0 if the caller has not logged in."""
     origin: str | None = None
     """Origin of the web page, if this is a cross-site browser request."""
+    forwarded_for: dict[str, str] | None = None
+    """The `requestor` of a forwarded request, as determined by the member that received it."""
+
+    @property
+    def requestor(self) -> dict[str, str]:
+        """The client as LXD describes it in lifecycle events, or {} for a member that acts by itself."""
+        if self.forwarded_for is not None:
+            return self.forwarded_for
+        kind, _, name = self.author.partition(":")
+        if kind not in _PROTOCOLS:
+            return {}
+        return {
+            "username": _user_name(int(name)) if kind == "unix" else name,
+            "protocol": _PROTOCOLS[kind],
+            "address": self.peer.address if self.member is None else "",  # Older members do not forward it.
+        }
+
+
+_PROTOCOLS = {"unix": "unix", "certificate": "tls", "login": "candid"}
+"""LXD's name of the authentication protocol, by the prefix of `Caller.author`."""
+
+
+@cache
+def _user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"uid={uid}"

@@ -11,6 +11,7 @@ import msgspec
 from lxdnode.drivers.images import compressors
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, ImageUse
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Marker, Tx, View
 
 _LAST_USED_RESOLUTION = 60.0
@@ -264,6 +265,7 @@ def supersede(tx: Tx, old: str, new: str, auto_update: bool) -> None:
     if used is not None and used.last_used_at > since.last_used_at:
         tx.put(USES, new, used)
     mark_deleting(tx, old)
+    tx.event("image-refreshed", lifecycle_events.url("images", old))
 
 
 # Aliases

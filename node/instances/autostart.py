@@ -128,10 +128,10 @@ class Autostart:
             await lifecycle.shut_down(
                 found.id, live, max(_int_config(found, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0)
             )
-            event = "container-shutdown"
+            event = "instance-shutdown"
         except NodeError:
             await live.running.kill()
-            event = "container-stopped"
+            event = "instance-stopped"
         await live.ended.wait()
         await lifecycle.runner.reports.report(found.id, STOPPED, event, power=power)
 

@@ -41,6 +41,7 @@ from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 
 DEFAULT_PROFILES = ("default",)
@@ -169,7 +170,6 @@ def mark_created(tx: Tx, id: str, snapshots: Iterable[Snapshot] = (), volatile: 
     tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="created", operation="", incarnation=0))
     if volatile:
         _update_volatile(tx, id, volatile)
-    tx.event("container-created", url(container.name))
     for snapshot in snapshots:
         snapshot_db.add(tx, id, snapshot)
 
@@ -222,7 +222,6 @@ def update(
     put(tx, id, old.container, changed)
     if volatile_keys != old.status.volatile:
         tx.put(STATUS, id, msgspec.structs.replace(old.status, volatile=volatile_keys))
-    tx.event("container-updated", url(old.name))
 
 
 def put(tx: Tx, id: str, old: Container, new: Container) -> None:
@@ -309,8 +308,7 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
     set_disk_idmap(tx, id, disk_map)
     transition(tx, id, STOPPED, stateful=stateful)
     name = _get(tx, id).name
-    if not stateful:
-        tx.event("container-snapshot-restored", url(name), snapshot_name=name)
+    tx.event("instance-restored", lifecycle_events.url("instances", name), snapshot=f"{name}/{record.name}")
 
 
 def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
@@ -342,7 +340,6 @@ def rename(tx: Tx, id: str, new: str) -> None:
     if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
         _update_volatile(tx, id, {"volatile.apply_template": "rename"})
     cloud_init.renew(tx, [id])
-    tx.event("container-renamed", url(container.name), new_name=new)
 
 
 def mark_deleting(tx: Tx, id: str) -> None:
@@ -372,8 +369,6 @@ def delete_records(tx: Tx, id: str) -> None:
     name_reservations.release(tx, id)
     tx.delete(CONTAINERS, id)
     tx.delete(STATUS, id)
-    if container.phase == "deleting":
-        tx.event("container-deleted", url(container.name))
 
 
 def transition(
@@ -403,7 +398,7 @@ def transition(
     if new != status:
         tx.put(STATUS, id, new)
     if event:
-        tx.event(event, url(container.name))
+        tx.event(event, lifecycle_events.url("instances", container.name))
 
 
 def fill_volatile(tx: Tx, id: str, host: Host) -> None:

@@ -282,11 +282,11 @@ class Lifecycle:
         async with self.exclusive(id, "restart"):
             self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
             unsupported_keys.check_restrictions(self._get(id))
-            await self._stop_running(id, live, timeout, force, power="RUNNING")
+            await self._stop_running(id, live, timeout, force, restarting=True)
             try:
-                await self.runner.start(id)
+                await self.runner.start(id, "instance-restarted")
             except Exception:
-                await self.runner.reports.report(id, STOPPED)
+                await self.runner.reports.report(id, STOPPED, "instance-stopped")
                 raise
 
     @asynccontextmanager
@@ -312,7 +312,7 @@ class Lifecycle:
             if live.is_frozen:
                 raise NodeError("The container is already frozen")
             await live.running.freeze(True)
-            await self.runner.reports.report(id, FROZEN, "container-paused")
+            await self.runner.reports.report(id, FROZEN, "instance-paused")
 
     async def unfreeze(self, id: str) -> None:
         """Resume a frozen container."""
@@ -325,15 +325,15 @@ class Lifecycle:
     async def _thaw(self, id: str, live: ContainerHandle) -> None:
         if live.is_frozen:
             await live.running.freeze(False)
-            await self.runner.reports.report(id, RUNNING, "container-resumed")
+            await self.runner.reports.report(id, RUNNING, "instance-resumed")
 
     async def _stop_running(
-        self, id: str, live: ContainerHandle, timeout: int, force: bool, *, power: str = ""
+        self, id: str, live: ContainerHandle, timeout: int, force: bool, *, restarting: bool = False
     ) -> None:
         """Stop a running container and record its new state.
 
         Args:
-            power: Value for `volatile.last_state.power`, if it should not be STOPPED.
+            restarting: A start follows. Emit no event, and have the container autostarted if the daemon dies first.
 
         Raises:
             NodeError: The clean shutdown timed out. The container keeps running.
@@ -347,8 +347,10 @@ class Lifecycle:
             await live.ended.wait()
         finally:
             live.busy = live.ended.is_set()
-        event = "container-stopped" if force else "container-shutdown"
-        await self.runner.reports.report(id, STOPPED, event, power=power)
+        if restarting:
+            await self.runner.reports.report(id, STOPPED, power="RUNNING")
+        else:
+            await self.runner.reports.report(id, STOPPED, "instance-stopped" if force else "instance-shutdown")
 
     async def _kill_during_operation(self, id: str, live: ContainerHandle) -> None:
         """Kill a container while a long operation holds its lock.
@@ -383,7 +385,7 @@ class Lifecycle:
             await live.ended.wait()
         finally:
             live.busy = live.ended.is_set()
-        await self.runner.reports.report(id, STOPPED, "container-stopped", stateful=True)
+        await self.runner.reports.report(id, STOPPED, "instance-stopped", stateful=True)
         self.runner.checkpoints.clear_intent(id)
 
     async def shut_down(self, id: str, live: ContainerHandle, timeout: int) -> None:
@@ -412,14 +414,14 @@ class Lifecycle:
         name = live.running.name
         if live.target == "reboot":
             try:
-                await self.runner.start(id, event="")
+                await self.runner.start(id, "instance-restarted")
                 logger.info("container has rebooted", container=name)
                 return
             except Exception as error:  # Never crash the daemon.
                 logger.error("failed to restart container after its reboot", container=name, exc_info=error)
         else:
             logger.info("container stopped by itself", container=name)
-        await self.runner.reports.report(id, STOPPED)
+        await self.runner.reports.report(id, STOPPED, "instance-shutdown")
         try:
             await self._delete_ephemeral(id)
         except Exception as error:  # Never crash the daemon. The next daemon process retries.

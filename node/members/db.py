@@ -7,6 +7,7 @@ import msgspec
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, SERVING, STANDALONE, Cluster, Member, Phase
 from lxdnode.node.settings import candid
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import required_release
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
@@ -32,6 +33,7 @@ def set_cluster_keypair(tx: Tx, pair: KeyPair) -> None:
     if cluster is None or not cluster.enabled:
         raise Invalid('This server is not in a cluster: use "lxd-node certificate" to replace its own certificate')
     tx.put(CLUSTERS, CLUSTER, msgspec.structs.replace(cluster, certificate=pair.certificate, private_key=pair.key))
+    tx.event("cluster-certificate-updated", lifecycle_events.url("cluster", "certificate"))
 
 
 def check_upgraded(needed: Iterable[Member]) -> None:
@@ -196,6 +198,7 @@ def bootstrap(tx: Tx, number: int, name: str, address: str, certificate: str) ->
     check_name(name)
     old = _get_member(tx, number)
     tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True, certificate=certificate))
+    tx.event("cluster-enabled", lifecycle_events.url("cluster", name))
     tx.put(MEMBERS, str(number), msgspec.structs.replace(old, name=name, address=address))
     tx.release_name(KIND, old.name)
     tx.register_name(KIND, name, str(number))

@@ -33,7 +33,7 @@ _ACCEPT_LIMIT = 4.0
 """Seconds for a member to accept a feed. A member that has just started may take three."""
 _PING_EVERY, _PONG_LIMIT = 5.0, 10.0
 _FIRST_DELAY, _LAST_DELAY = 0.2, 3.0
-_TYPES = "operation,logging"
+_TYPES = "operation,logging,lifecycle"
 _FEED_ERRORS = (NodeError, ConnectionClosed, HandshakeError, trio.BrokenResourceError, trio.TooSlowError)
 
 
@@ -158,7 +158,10 @@ class EventForwarder:
     def _relay(self, number: int, feed: _Feed, message: _Message) -> None:
         if message.type == "operation":
             self._track_operation(feed, message.metadata)
-        self._events.relay(number, message.type, message.timestamp, message.metadata)
+        self._publish(number, message.type, message.timestamp, message.metadata)
+
+    def _publish(self, number: int, type: str, timestamp: str, metadata: dict[str, Any]) -> None:
+        self._events.relay(number, name_of(self._store.view(), number), type, timestamp, metadata)
 
     def _track_operation(self, feed: _Feed, operation: dict[str, Any]) -> None:
         if operation["status_code"] >= SUCCESS:
@@ -179,7 +182,7 @@ class EventForwarder:
             )
         for operation in current:
             self._track_operation(feed, operation)
-            self._events.relay(number, "operation", operation["updated_at"], operation)
+            self._publish(number, "operation", operation["updated_at"], operation)
 
     def _fail_lost(self, number: int, feed: _Feed) -> bool:
         """Report operations as failed if their member has restarted, gone offline or been removed.
@@ -206,7 +209,7 @@ class EventForwarder:
     def _report_lost(self, number: int, feed: _Feed, id: str, message: str) -> None:
         feed.running.discard(id)
         operation = lost_operation(id, message)
-        self._events.relay(number, "operation", operation["updated_at"].isoformat(), operation)
+        self._publish(number, "operation", operation["updated_at"].isoformat(), operation)
 
     async def _operations_of(self, number: int) -> list[dict[str, Any]]:
         response = await self._peers.query(number, "/1.0/operations?recursion=1")

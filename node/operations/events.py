@@ -4,7 +4,7 @@ Publishing never blocks: a listener that falls too far behind is disconnected.
 """
 
 import json
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
@@ -14,7 +14,10 @@ import structlog
 import trio
 
 from lxdnode.node.history.history import Gap, History
+from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.store.tables import PROJECT
+from lxdnode.raft.fsm.transaction import Event
 from lxdnode.raft.fsm.watch import Change
 from lxdnode.raft.node import RaftNode
 
@@ -58,6 +61,13 @@ class Events:
         self._listeners: set[Listener] = set()
         self._loop: trio.lowlevel.TrioToken
         self.changed = trio.Event()
+        self.location: Callable[[], str] = lambda: STANDALONE
+        """Returns this member's name. The daemon sets it when the database is open."""
+
+    @property
+    def has_listeners(self) -> bool:
+        """Whether any client or member is listening for events."""
+        return bool(self._listeners)
 
     @property
     def has_clients(self) -> bool:
@@ -68,11 +78,11 @@ class Events:
     def listen(self, types: frozenset[str], local: bool = False) -> Iterator[Listener]:
         """Subscribe to the given event types for the duration of the block.
 
-        `local` is used by other members. It omits relayed events, and lifecycle events, which every member emits
-        itself.
+        `local` is used by other members. It omits relayed events, and the lifecycle events of transactions, which every
+        member emits itself.
         """
         self._loop = trio.lowlevel.current_trio_token()
-        listener = Listener(types - {"lifecycle"} if local else types, local)
+        listener = Listener(types, local)
         self._listeners.add(listener)
         self._notify_changed()
         try:
@@ -90,6 +100,10 @@ class Events:
         if self._listeners:
             self._publish("operation", operation.render())
 
+    def request_served(self, event: Event) -> None:
+        """Publish a lifecycle event that is not part of a transaction. It has no ID and cannot be replayed."""
+        self._publish("lifecycle", _metadata(event))
+
     def logging(self, _logger: object, method: str, record: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         """structlog processor that publishes every log record as an event, regardless of the log level.
 
@@ -105,18 +119,17 @@ class Events:
                 self._loop.run_sync_soon(self._publish, "logging", metadata | {"context": context})
         return record
 
-    def relay(self, member: int, type: str, timestamp: str, metadata: Any) -> None:
+    def relay(self, member: int, location: str, type: str, timestamp: str, metadata: Any) -> None:
         """Relay an event received from another member to this member's clients."""
-        message = {"type": type, "timestamp": timestamp, "metadata": metadata, "node": member}
-        self._broadcast(type, message, remote=True)
+        self._broadcast(type, _message(type, timestamp, metadata, location) | {"node": member}, clients_only=True)
 
     def _publish(self, type: str, metadata: Any) -> None:
-        self._broadcast(type, {"type": type, "timestamp": datetime.now(UTC), "metadata": metadata})
+        self._broadcast(type, _message(type, datetime.now(UTC), metadata, self.location()))
 
-    def _broadcast(self, type: str, message: dict[str, Any], remote: bool = False) -> None:
+    def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False) -> None:
         """Send an event to all listeners that have subscribed to its type."""
         text = ""
-        for listener in [one for one in self._listeners if type in one.types and not (remote and one.local)]:
+        for listener in [one for one in self._listeners if type in one.types and not (clients_only and one.local)]:
             text = text or encode(message)
             if not listener.offer(text):
                 self._listeners.discard(listener)
@@ -125,7 +138,7 @@ class Events:
         """Publish the lifecycle events of each transaction as it is applied, until cancelled."""
         async for item in history.replay(log, log.state.index):
             for message in lifecycle(item):
-                self._broadcast("lifecycle", message)
+                self._broadcast("lifecycle", message, clients_only=True)
 
 
 def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator[dict[str, Any]]:
@@ -141,11 +154,18 @@ def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator
         return
     for number, event in enumerate(item.events):
         if (item.index, number) > after:
-            metadata = {"action": event.action, "source": event.source} | (
-                {"context": event.context} if event.context else {}
-            )
             at = datetime.fromtimestamp(item.at, UTC)
-            yield {"type": "lifecycle", "timestamp": at, "metadata": metadata, "id": f"{item.index}.{number}"}
+            yield _message("lifecycle", at, _metadata(event), event.location) | {"id": f"{item.index}.{number}"}
+
+
+def _message(type: str, timestamp: datetime | str, metadata: Any, location: str) -> dict[str, Any]:
+    message = {"type": type, "timestamp": timestamp, "metadata": metadata, "location": location}
+    return message if type == "logging" else message | {"project": PROJECT}
+
+
+def _metadata(event: Event) -> dict[str, Any]:
+    optional = {"context": event.context, "requestor": event.requestor}
+    return {"action": event.action, "source": event.source} | {key: value for key, value in optional.items() if value}
 
 
 def encode(message: dict[str, Any]) -> str:

@@ -16,6 +16,7 @@ from lxdnode.node.auth.identity import Caller, current_requestor
 from lxdnode.node.errors import Invalid, NotFound, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
 from lxdnode.node.operations import cancellation
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.store import in_doubt
 
 logger = structlog.get_logger(__name__)
@@ -169,6 +170,7 @@ class Operation:
         Errors are stored in `err`. Only trio.Cancelled propagates.
         """
         current_requestor.set(self.author)
+        lifecycle_events.continue_request()
         in_doubt.set(lambda error: self._end(FAILURE, str(error)))
         cancellation.current.set(self._cancellation)
         try:
@@ -329,6 +331,7 @@ class Operations:
 
         async def run() -> None:
             in_doubt.set(fail)
+            lifecycle_events.continue_request()
             try:
                 await work()
             except Exception as error:  # Re-raised in the request's task. Raising it here would crash the daemon.

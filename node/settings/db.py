@@ -8,6 +8,7 @@ from lxdnode.node.settings import candid
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, PASSWORD, SERVER_KEYS, covers, is_wildcard, normalise
 from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting, member_group
 from lxdnode.node.settings.settings import effective
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 
 Values = Mapping[str, object]
@@ -68,6 +69,8 @@ def change(tx: Tx, member: int, values: Values, hashed: str, replace: bool) -> s
     }
     for name in changed:
         _write(tx, member, name, stored[name])
+    if changed:
+        tx.event("config-updated", lifecycle_events.url())
     candid.revoke_if_changed(tx, changed, effective(tx, member))
     return changed
 

@@ -14,6 +14,7 @@ from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -114,6 +115,8 @@ def record_restore(tx: Tx, volume: str, snapshot: VolumeSnapshot, block_size: in
     if block_size > size_of(config):
         config["size"] = str(block_size)
     tx.put(VOLUMES, volume, msgspec.structs.replace(record, config=config), str(tx.find(KIND, pool)))
+    source = lifecycle_events.url("storage-pools", pool, "volumes", "custom", record.name)
+    tx.event("storage-volume-restored", source, snapshot=snapshot.name)
 
 
 def with_idmap_keys(config: Mapping[str, str], source: Mapping[str, str]) -> dict[str, str]:

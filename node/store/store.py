@@ -6,12 +6,14 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TypeVar
 
+import msgspec
 import structlog
 import trio
 
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
 from lxdnode.node.store.schema_version import outdated_message
 from lxdnode.node.store.tables import Tx, View
@@ -173,7 +175,7 @@ class Store:
             TooLarge: The transaction would exceed the size limit.
         """
         func(tx := Tx(self.log.state))
-        size, most = len(encode(tx.transaction("", "", self.member))), TRANSACTION_LIMIT - _SIZE_MARGIN
+        size, most = len(encode(self._build(tx, "", "", None))), TRANSACTION_LIMIT - _SIZE_MARGIN
         if size > most:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
 
@@ -185,7 +187,7 @@ class Store:
             if tx.is_empty:
                 return result
             id = transaction and _attempt_id(transaction, attempt)
-            change = tx.transaction(requestor, request, self.member, id)
+            change = self._build(tx, requestor, request, id)
             outcome = await commit(change)
             if transaction is not None and isinstance(outcome, Committed) and self._is_earlier_attempt(outcome, change):
                 raise _already_committed_error(transaction, outcome)
@@ -196,6 +198,16 @@ class Store:
             # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
             await trio.sleep(random.uniform(0, _BACKOFF_STEP * attempt))
         raise NodeError(f"{request}: gave up after {_ATTEMPTS} conflicts with other changes, try again")
+
+    def _build(self, tx: Tx, requestor: str, request: str, id: str | None) -> Transaction:
+        """Build the Raft transaction for `tx`, with its lifecycle events and their origin."""
+        change = tx.transaction(requestor, request, self.member, id)
+        events = (*lifecycle_events.derive(tx), *change.events)
+        if not events:
+            return change
+        location = lifecycle_events.location_of(tx.preview(), self.member)
+        client = lifecycle_events.requestor_of(requestor)
+        return msgspec.structs.replace(change, events=events, location=location, requestor=client)
 
     def new_id(self) -> str:
         """Generate a transaction ID for a request that may need to be retried."""

@@ -190,6 +190,20 @@ class View:
         return sorted(self.raw_records(REFS.name, target))
 
 
+class _Preview(View):
+    """A snapshot in which single records read as they will be after uncommitted writes. Listings are unchanged."""
+
+    def __init__(self, state: State, writes: Mapping[tuple[str, str, str], bytes | None]) -> None:
+        super().__init__(state)
+        self._writes = writes
+
+    def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
+        if (table, group, name) not in self._writes:
+            return super().raw_record(table, group, name)
+        value = self._writes[table, group, name]
+        return None if value is None else RawRecord(value, 0)
+
+
 class Tx(View):
     """Optimistic read-write transaction. It commits only if nothing that it has read was changed in the meantime.
 
@@ -281,8 +295,17 @@ class Tx(View):
         self.delete(CLAIMS, resource, group)
 
     def event(self, action: str, source: str, **context: str) -> None:
-        """Add a lifecycle event, which every member emits to its listeners when the transaction is applied."""
+        """Add a lifecycle event that cannot be derived from the written records (see `lifecycle_events.py`)."""
         self._events.append(Event(action, source, context))
+
+    @property
+    def written_keys(self) -> Iterable[tuple[str, str, str]]:
+        """The (table, group, name) of each record that was written or deleted, in order."""
+        return self._writes.keys()
+
+    def preview(self) -> View:
+        """Return a view that includes this transaction's writes, and whose reads cause no conflicts."""
+        return _Preview(self.state, self._writes)
 
     @property
     def is_empty(self) -> bool:

@@ -178,7 +178,7 @@ def apply(state: State, index: int, transactions: Sequence[Transaction]) -> Appl
             at = max(at, transaction.at)
             state = _write(state, index, transaction)
             keys.update(((write.table, write.group, write.name), None) for write in transaction.writes)
-            events.extend(transaction.events)
+            events.extend(transaction.attributed_events)
         if not isinstance(outcome, Expired):
             answer = outcome.index if isinstance(outcome, Committed) else outcome
             answers = answers.add(transaction.id, index, answer, first)

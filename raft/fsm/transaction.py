@@ -47,12 +47,17 @@ class Delete(msgspec.Struct, frozen=True, tag="delete", tag_field="kind"):
     name: str
 
 
-class Event(msgspec.Struct, frozen=True):
-    """A lifecycle event that each member emits to its own listeners when it applies the transaction."""
+class Event(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A lifecycle event that each member emits to its own listeners when it applies the transaction.
+
+    `location` and `requestor` are stored once per transaction. `Transaction.attributed_events` fills them in.
+    """
 
     action: str
     source: str
     context: dict[str, Any] = {}
+    location: str = ""
+    requestor: dict[str, str] = {}
 
 
 class Transaction(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +69,8 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         id: UUID from `new_id`. A transaction is applied at most once, however often its ID is proposed.
         born: The applied log index when the transaction was created.
         level: Schema version required to apply it. A value above the cluster's version raises that version.
+        location: Name of the member that caused the events.
+        requestor: The client that caused the events, or {} if there is none.
     """
 
     id: str
@@ -76,6 +83,13 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     expects: tuple[Expect | ExpectGroup, ...] = ()
     writes: tuple[Put | Delete, ...] = ()
     events: tuple[Event, ...] = ()
+    location: str = ""
+    requestor: dict[str, str] = {}
+
+    @property
+    def attributed_events(self) -> list[Event]:
+        """The events, each with the transaction's location and requestor."""
+        return [Event(one.action, one.source, one.context, self.location, self.requestor) for one in self.events]
 
 
 class Committed(msgspec.Struct, frozen=True, tag="committed", tag_field="kind"):

@@ -48,7 +48,7 @@ class HistoryEntry(msgspec.Struct, frozen=True):
         """Convert this history entry to a `Change` notification: the keys written and the events emitted."""
         done = [transaction for transaction, _ in self.transactions()]
         keys = {(write.table, write.group, write.name): None for one in done for write in one.writes}
-        events = tuple(event for one in done for event in one.events)
+        events = tuple(event for one in done for event in one.attributed_events)
         return Change(self.index, tuple(keys), events, max(one.at for one in done))
 
 

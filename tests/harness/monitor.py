@@ -49,5 +49,8 @@ class Monitor:
 
     def events(self) -> list[dict[str, Any]]:
         """Return the metadata of the events received so far, including those caused by `poke`."""
-        lines = self._path.read_text().splitlines()
-        return [json.loads(line)["metadata"] for line in lines if line.endswith("}")]
+        return [message["metadata"] for message in self.messages()]
+
+    def messages(self) -> list[dict[str, Any]]:
+        """Return the complete events received so far."""
+        return [json.loads(line) for line in self._path.read_text().split("\n")[:-1] if line]

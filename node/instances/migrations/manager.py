@@ -180,7 +180,7 @@ class Migrations:
         directory = self._containers.runner.paths(found.name).devices / "leaving"
         async with live_cutover(self._containers, found, live, directory / FINAL):
             yield directory
-        await self._containers.runner.reports.report(id, STOPPED, "container-stopped")
+        await self._containers.runner.reports.report(id, STOPPED, "instance-stopped")
 
     def _header(self, view: View, id: str, snapshot: str, container_only: bool) -> Header:
         found = expand(view, id)

@@ -81,13 +81,11 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
         tx.register_name(KIND, name, id, f"Name '{name}' already in use")
         snapshot_db.rename_parent(tx, id, container.name, name)
         kept |= cloud_init.new_id()
-        tx.event("container-renamed", instance_db.url(container.name), new_name=name)
     backup_db.delete_all_records(tx, id)
     moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
     tx.put(CONTAINERS, id, moved)
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
-    tx.event("container-updated", instance_db.url(name))
 
 
 def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool) -> None:
@@ -115,7 +113,6 @@ def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool
         snapshot_db.delete_all_records(tx, id)
     else:
         snapshot_db.change_pool(tx, id, pool)
-    tx.event("container-updated", instance_db.url(container.name))
 
 
 def _check_moving(container: Container, operation: str) -> None:

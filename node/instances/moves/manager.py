@@ -43,6 +43,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
+from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
@@ -60,6 +61,7 @@ class HandoverRequest(msgspec.Struct):
     Attributes:
         live: This is a live move, and the data includes a CRIU checkpoint.
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
+        requestor: The client that asked for the move, for the lifecycle events.
     """
 
     member: int
@@ -67,6 +69,7 @@ class HandoverRequest(msgspec.Struct):
     operation: str
     live: bool = False
     ahead: bool = False
+    requestor: dict[str, str] = {}
 
 
 class Moves:
@@ -99,7 +102,8 @@ class Moves:
             if live is not None and self.is_shared(id):
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
-            handover = HandoverRequest(self._node.member, name, operation, live=live is not None)
+            client = lifecycle_events.requestor_of(requestor)
+            handover = HandoverRequest(self._node.member, name, operation, live=live is not None, requestor=client)
             self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=handover.live))
             if live is not None:
                 await self._send_running(id, live, target, handover, requestor)

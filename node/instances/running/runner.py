@@ -245,7 +245,7 @@ class Runner:
         return await self._storage.usage(found.container)
 
     async def start(
-        self, id: str, event: str = "container-started", *, stateful: bool = False, held: bool = False
+        self, id: str, event: str = "instance-started", *, stateful: bool = False, held: bool = False
     ) -> None:
         """Start a stopped container and record its new state.
 

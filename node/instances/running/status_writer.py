@@ -31,11 +31,12 @@ UNREPORTED = "unreported"
 """Kind of the local state files that hold pending status reports, keyed by container ID."""
 _POWER = "last_state__power"
 _ACTION_BY_EVENT = {
-    "container-started": "start",
-    "container-stopped": "stop",
-    "container-shutdown": "shut down",
-    "container-paused": "freeze",
-    "container-resumed": "unfreeze",
+    "instance-started": "start",
+    "instance-stopped": "stop",
+    "instance-shutdown": "shut down",
+    "instance-restarted": "restart",
+    "instance-paused": "freeze",
+    "instance-resumed": "unfreeze",
 }
 """Action name to record in the history for each lifecycle event."""
 
@@ -67,7 +68,8 @@ class StatusReport(msgspec.Struct, frozen=True):
         Returns:
             The action of the last lifecycle event, or "container NAME is STATE" if the change was not requested.
         """
-        if self.events and self.events[-1] in _ACTION_BY_EVENT:
+        is_unrequested = self.events[-1:] == ["instance-shutdown"] and not current_requestor.get()
+        if self.events and self.events[-1] in _ACTION_BY_EVENT and not is_unrequested:
             return f"{_ACTION_BY_EVENT[self.events[-1]]} container {name}"
         return f"container {name} is {self.state.lower()}"
 

@@ -33,11 +33,6 @@ KIND = "snapshot"
 """Name index for snapshots. Names have the form `CONTAINER/SNAPSHOT`."""
 
 
-def url(container: str) -> str:
-    """Return the API URL of a container, for use as the source of snapshot events."""
-    return f"/1.0/containers/{container}"
-
-
 def list_snapshots(view: View, container: str) -> list[tuple[str, Snapshot]]:
     """Return (ID, record) for each completed snapshot of the container with the given ID, oldest first."""
     found = [(id, one) for id, one in view.all(SNAPSHOTS, container) if one.phase == "created"]
@@ -138,7 +133,6 @@ def add(tx: Tx, container: str, snapshot: Snapshot) -> None:
     profiles = [profile for one in snapshot.profiles if (profile := tx.get(PROFILES, one)) is not None]
     devices = with_root_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
     _put_new(tx, container, str(uuid.uuid4()), owner.name, msgspec.structs.replace(snapshot, devices=devices))
-    tx.event("container-created", url(f"{owner.name}/{snapshot.name}"))
 
 
 def change_pool(tx: Tx, container: str, pool: str) -> None:
@@ -163,11 +157,8 @@ def with_root_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
 
 def mark_created(tx: Tx, container: str, id: str) -> None:
     """Mark a pending snapshot as created."""
-    owner, snapshot = _parent_container(tx, container), get(tx, container, id)
-    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="created"), container)
-    full = f"{owner.name}/{snapshot.name}"
-    tx.event("container-created", url(full))
-    tx.event("container-snapshot-created", url(owner.name), snapshot_name=full)
+    _parent_container(tx, container)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(get(tx, container, id), phase="created"), container)
 
 
 def rename(tx: Tx, container: str, id: str, new: str) -> None:
@@ -184,7 +175,6 @@ def rename(tx: Tx, container: str, id: str, new: str) -> None:
     tx.release_name(KIND, old_name)
     tx.register_name(KIND, new_name, id)
     tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, name=new), container)
-    tx.event("container-snapshot-renamed", url(old_name), new_name=new_name, snapshot_name=old_name)
 
 
 def set_expiry(tx: Tx, container: str, id: str, expires_at: float) -> None:
@@ -214,8 +204,6 @@ def delete_record(tx: Tx, container: str, id: str) -> None:
     full = f"{owner.name}/{snapshot.name}"
     tx.release_name(KIND, full)
     tx.delete(SNAPSHOTS, id, container)
-    if snapshot.phase != "pending":
-        tx.event("container-snapshot-deleted", url(full), snapshot_name=full)
 
 
 def delete_all_records(tx: Tx, container: str) -> None:

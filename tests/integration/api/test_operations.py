@@ -87,8 +87,8 @@ def test_monitor_receives_events_from_all_members(cluster: Cluster, monitor: Pat
     def actions() -> list[str]:
         return [event["metadata"]["action"] for event in received_events(monitor) if event["type"] == "lifecycle"]
 
-    within(5, "the lifecycle events arrive", lambda: "container-resumed" in actions())
-    assert actions().count("container-paused") == actions().count("container-resumed") == 1
+    within(5, "the lifecycle events arrive", lambda: "instance-resumed" in actions())
+    assert actions().count("instance-paused") == actions().count("instance-resumed") == 1
 
 
 def test_operations_of_crashed_member_fail(cluster: Cluster, monitor: Path) -> None:

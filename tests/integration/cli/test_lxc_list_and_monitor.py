@@ -72,14 +72,14 @@ def test_lifecycle_events_reach_every_member_once(cluster: Cluster, containers: 
             cluster[1].patch("/1.0/containers/off-m3", {"config": {"user.poke": value}})
 
     def events(monitor: Monitor) -> list[dict[str, str]]:
-        return [one for one in monitor.events() if one["source"] != "/1.0/containers/off-m3"]
+        return [one for one in monitor.events() if one["source"] != "/1.0/instances/off-m3"]
 
     with Monitor(cluster[1], "lifecycle", poke) as first, Monitor(cluster[3], "lifecycle", poke) as third:
         cluster[2].put("/1.0/containers/on-m2/state", {"action": "freeze"})
         cluster[1].put("/1.0/containers/on-m2/state", {"action": "unfreeze"})
         cluster[3].put("/1.0/containers/on-m2/state", {"action": "restart", "force": True})
-        expected = ["container-paused", "container-resumed", "container-stopped", "container-started"]
+        expected = ["instance-paused", "instance-resumed", "instance-restarted"]
         for heard in (first, third):
             within(10, "all events arrive", lambda heard=heard: len(events(heard)) >= len(expected))
             assert [one["action"] for one in events(heard)] == expected
-            assert {one["source"] for one in events(heard)} == {"/1.0/containers/on-m2"}
+            assert {one["source"] for one in events(heard)} == {"/1.0/instances/on-m2"}

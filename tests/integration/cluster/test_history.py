@@ -120,7 +120,7 @@ def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: P
     assert cluster[1].get(f"{operation}/wait")["status_code"] == 200
     rows = history(cluster[2], "--object", "/1.0/containers/passed", "--since", "0")
     assert {(row["author"], row["member"]) for row in rows} == {(author, 3)}
-    assert [event["action"] for row in rows for event in row["events"]] == ["container-created"]
+    assert [event["action"] for row in rows for event in row["events"]] == ["instance-created"]
     assert history(cluster[2], "--author", author, "--limit", "5")
 
 
@@ -148,7 +148,7 @@ def test_events_replay_through_another_member_during_writes(cluster: Cluster) ->
     whole = listen(cluster[3], str(since), 150)
     assert [event["id"] for event in early + rest] == [event["id"] for event in whole]
     assert [event["timestamp"] for event in early + rest] == [event["timestamp"] for event in whole]
-    assert {event["metadata"]["action"] for event in whole} == {"container-updated"}
+    assert {event["metadata"]["action"] for event in whole} == {"instance-updated"}
     assert [event["id"] for event in listen(cluster[2], whole[99]["id"], 50)] == [e["id"] for e in whole[100:]]
     status, _headers, data = cluster[1].request(
         "GET",

@@ -87,16 +87,16 @@ async def test_operation_events_cover_every_status_change(tmp_path: Path) -> Non
         operation = begin(site)
         heard = [await ear.receive() for _ in range(4)]
         assert [message["metadata"]["status"] for message in heard] == ["Pending", "Running", "Running", "Success"]
-        assert all(set(message) == {"type", "timestamp", "metadata"} for message in heard)
+        assert all(set(message) == {"type", "timestamp", "metadata", "location", "project"} for message in heard)
         assert heard[-1]["metadata"] == (await site.request("GET", operation.url)).metadata
 
 
 async def test_lifecycle_events_are_emitted_by_transactions(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site, listening(site, "?type=lifecycle") as ear:
-        await commit_event(site, "container-started")
-        await commit_event(site, "container-renamed", new_name="c2")
+        await commit_event(site, "instance-started")
+        await commit_event(site, "instance-renamed", new_name="c2")
         first, second = await ear.receive(), await ear.receive()
-        assert first["metadata"] == {"action": "container-started", "source": "/1.0/containers/c1"}
+        assert first["metadata"] == {"action": "instance-started", "source": "/1.0/containers/c1"}
         assert second["metadata"]["context"] == {"new_name": "c2"}
         numbers = [tuple(map(int, message["id"].split("."))) for message in (first, second)]
         assert numbers[0] < numbers[1]
@@ -124,8 +124,8 @@ async def test_all_event_types_are_sent_by_default(tmp_path: Path, query: str) -
     async with single_member(tmp_path) as site, listening(site, query) as ear:
         begin(site)
         assert (await ear.receive("operation"))["metadata"]["description"] == "Working"
-        await commit_event(site, "container-started")
-        assert (await ear.receive("lifecycle"))["metadata"]["action"] == "container-started"
+        await commit_event(site, "instance-started")
+        assert (await ear.receive("lifecycle"))["metadata"]["action"] == "instance-started"
 
 
 async def test_untrusted_client_cannot_subscribe(tmp_path: Path) -> None:
@@ -277,8 +277,8 @@ async def test_forwarded_events_are_not_forwarded_again(tmp_path: Path) -> None:
         await b.parts.feeds.wait_until_ready(1)
         operation = begin(b)
         await ear.wait_for_operation(operation.id)
-        await commit_event(b, "container-started")
-        assert (await other.receive("lifecycle"))["metadata"]["action"] == "container-started"
+        await commit_event(b, "instance-started")
+        assert (await other.receive("lifecycle"))["metadata"]["action"] == "instance-started"
         begin(a, quietly)
         seen = [await ear.receive() for _ in range(2)]
         assert [message.get("node") for message in seen] == [None, None]

@@ -1,0 +1,92 @@
+"""Lifecycle events for requests that write no database record, such as executing a command or reading a file.
+
+The member that serves the request publishes the event, and the others relay it. It does not pass through Raft, so these
+requests stay fast and work without quorum.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import quote
+
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.types.instances import ExecPost
+from lxdnode.node.images.records import IMAGES
+from lxdnode.raft.fsm.transaction import Event
+
+Context = dict[str, Any] | None
+"""The context of an event, or None if the request causes no event."""
+
+
+async def _no_context(_request: ApiRequest) -> Context:
+    return {}
+
+
+async def _path(request: ApiRequest) -> Context:
+    """Return the `path` parameter. A request without one only lists files."""
+    return {"path": path} if (path := request.query.get("path")) else None
+
+
+async def _command(request: ApiRequest) -> Context:
+    return {"command": (await request.json(ExecPost)).command}
+
+
+async def _console_type(_request: ApiRequest) -> Context:
+    return {"type": "console"}
+
+
+@dataclass(frozen=True)
+class RequestEvent:
+    """The event of a successful request. `source` is a template for the variables of the route's path."""
+
+    action: str
+    source: str
+    context: Callable[[ApiRequest], Awaitable[Context]] = _no_context
+
+
+_INSTANCE = "/1.0/instances/<name>"
+_LOG, _BACKUP, _METADATA = f"{_INSTANCE}/logs/<file>", f"{_INSTANCE}/backups/<backup>", f"{_INSTANCE}/metadata"
+_TEMPLATES = f"{_METADATA}/templates"
+_IMAGE, _OPERATION = "/1.0/images/<fingerprint>", "/1.0/operations/<id>"
+
+REQUEST_EVENTS = {
+    ("POST", f"{_INSTANCE}/exec"): RequestEvent("instance-exec", _INSTANCE, _command),
+    ("POST", f"{_INSTANCE}/console"): RequestEvent("instance-console", _INSTANCE, _console_type),
+    ("GET", f"{_INSTANCE}/console"): RequestEvent("instance-console-retrieved", _INSTANCE),
+    ("DELETE", f"{_INSTANCE}/console"): RequestEvent("instance-console-reset", _INSTANCE),
+    ("GET", f"{_INSTANCE}/files"): RequestEvent("instance-file-retrieved", _INSTANCE, _path),
+    ("POST", f"{_INSTANCE}/files"): RequestEvent("instance-file-pushed", _INSTANCE, _path),
+    ("DELETE", f"{_INSTANCE}/files"): RequestEvent("instance-file-deleted", _INSTANCE, _path),
+    ("GET", _LOG): RequestEvent("instance-log-retrieved", _LOG),
+    ("DELETE", _LOG): RequestEvent("instance-log-deleted", _LOG),
+    ("GET", _METADATA): RequestEvent("instance-metadata-retrieved", _METADATA),
+    ("PUT", _METADATA): RequestEvent("instance-metadata-updated", _METADATA),
+    ("GET", _TEMPLATES): RequestEvent("instance-metadata-template-retrieved", _TEMPLATES, _path),
+    ("POST", _TEMPLATES): RequestEvent("instance-metadata-template-created", _TEMPLATES, _path),
+    ("PUT", _TEMPLATES): RequestEvent("instance-metadata-template-created", _TEMPLATES, _path),
+    ("DELETE", _TEMPLATES): RequestEvent("instance-metadata-template-deleted", _TEMPLATES, _path),
+    ("GET", f"{_BACKUP}/export"): RequestEvent("instance-backup-retrieved", _BACKUP),
+    ("GET", f"{_IMAGE}/export"): RequestEvent("image-retrieved", _IMAGE),
+    ("POST", f"{_IMAGE}/export"): RequestEvent("image-retrieved", _IMAGE),
+    ("POST", f"{_IMAGE}/secret"): RequestEvent("image-secret-created", _IMAGE),
+    ("DELETE", _OPERATION): RequestEvent("operation-cancelled", _OPERATION),
+}
+"""The events by the method and path of their route."""
+
+
+async def publish(declared: RequestEvent, request: ApiRequest) -> None:
+    """Publish the event of a request that this member has served successfully."""
+    events = request.services.events
+    if not events.has_listeners or (context := await declared.context(request)) is None:
+        return
+    source = declared.source
+    for name, value in request.arguments.items():
+        source = source.replace(f"<{name}>", quote(_expand(request, name, value), safe=""))
+    events.request_served(Event(declared.action, source, context, requestor=request.caller.requestor))
+
+
+def _expand(request: ApiRequest, variable: str, value: str) -> str:
+    """Return the value of a path variable, with an abbreviated image fingerprint in full."""
+    if variable != "fingerprint":
+        return value
+    return next((id for id, _image in request.node.store.view().all(IMAGES) if id.startswith(value)), value)

@@ -1,0 +1,235 @@
+"""Derive lifecycle events from the records that a transaction writes, and attribute them to a client.
+
+Comparing records, instead of emitting events in each transaction function, covers every way in which an object can
+change, including expiry, adoption and crash recovery. Events that records do not reveal, such as a restore, are added
+with `Tx.event`. Requests that write no record are in `api/request_events.py`.
+"""
+
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+import trio
+
+from lxdnode.node.certificates.records import CERTIFICATES, Certificate
+from lxdnode.node.cluster_resources.records import ClusterResource
+from lxdnode.node.images.records import ALIASES, IMAGES, Alias, Image
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Backup, Container, Snapshot
+from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
+from lxdnode.node.store.tables import Table, Tx, View
+from lxdnode.raft.fsm.transaction import Event
+
+_attribution: ContextVar[tuple[str, dict[str, str], weakref.ref[trio.lowlevel.Task]]] = ContextVar("attribution")
+"""The author of a request, its client as the `requestor` of an event, and the task that serves it."""
+
+
+def url(*parts: str) -> str:
+    """Return the API URL with the given path components, for the `source` of an event."""
+    return "/".join(["/1.0", *(quote(part, safe="") for part in parts)])
+
+
+def attribute_to(author: str, client: dict[str, str]) -> None:
+    """Make `client` the requestor of the events that the current task commits, and that its children do as `author`."""
+    _attribution.set((author, client, weakref.ref(trio.lowlevel.current_task())))
+
+
+def continue_request() -> None:
+    """Declare that the current task does the work of the request that started it, if a request did."""
+    if attribution := _attribution.get(None):
+        attribute_to(*attribution[:2])
+
+
+def requestor_of(author: str) -> dict[str, str]:
+    """Return the `requestor` for the events of a transaction by `author`, or {} if the daemon acts by itself.
+
+    A task that outlives a request, such as the supervisor of a container, inherits its attribution. It does not match,
+    because that task commits as the member.
+    """
+    if (attribution := _attribution.get(None)) is None:
+        return {}
+    known_author, client, task = attribution
+    return client if author == known_author or task() is trio.lowlevel.current_task() else {}
+
+
+def location_of(view: View, member: int) -> str:
+    """Return the `location` of the events that a member causes: its name, or "none" on a standalone server."""
+    record = view.get(MEMBERS, str(member))
+    return record.name if record else STANDALONE
+
+
+@dataclass(frozen=True)
+class _Visible:
+    """An object as clients see it.
+
+    Attributes:
+        name: A change of this is a rename.
+        content: A change of this is an update.
+        context: Context of the event for its creation.
+        parent: Prefix of `old_name` in the event for a rename.
+    """
+
+    url: str
+    name: str = ""
+    content: object = None
+    context: Mapping[str, str] = field(default_factory=dict)
+    parent: str = ""
+
+
+def _instance(_view: View, _group: str, _id: str, record: Container) -> _Visible | None:
+    if record.phase == "pending":
+        return None
+    settings = (record.config, record.devices, record.profiles, record.description, record.ephemeral)
+    content = (*settings, record.architecture, record.member, record.pool)
+    context = {"type": "container", "storage-pool": record.pool}
+    return _Visible(url("instances", record.name), record.name, content, context)
+
+
+def _instance_child(collection: str, view: View, group: str, _id: str, record: Snapshot | Backup) -> _Visible | None:
+    parent = view.get(CONTAINERS, group)
+    if parent is None or record.phase == "pending":
+        return None
+    source = url("instances", parent.name, collection, record.name)
+    return _Visible(source, record.name, record.expires_at, parent=f"{parent.name}/")
+
+
+def _image(_view: View, _group: str, fingerprint: str, record: Image) -> _Visible | None:
+    if record.phase != "created":
+        return None
+    content = (record.public, record.auto_update, record.properties, record.expires_at)
+    return _Visible(url("images", fingerprint), content=content, context={"type": "container"})
+
+
+def _alias(_view: View, _group: str, _id: str, record: Alias) -> _Visible:
+    content = (record.target, record.description)
+    return _Visible(url("images", "aliases", record.name), record.name, content, {"target": record.target})
+
+
+def _profile(_view: View, _group: str, _id: str, record: Profile) -> _Visible:
+    return _Visible(url("profiles", record.name), record.name, (record.description, record.config, record.devices))
+
+
+def _cluster_resource(collection: str, _view: View, _group: str, _id: str, record: ClusterResource) -> _Visible | None:
+    if record.phase != "created":
+        return None
+    # An update counts once all members have applied it, because until then it may be rolled back.
+    settled = record.replaced or record
+    by_member = record.replaced.own if record.replaced else {id: part.config for id, part in record.parts.items()}
+    content = (settled.description, settled.config, {id: config for id, config in by_member.items() if config})
+    return _Visible(url(collection, record.name), record.name, content)
+
+
+def _volume(view: View, pool_id: str, _id: str, record: Volume) -> _Visible | None:
+    pool = view.get(POOLS, pool_id)
+    if pool is None or record.kind != "custom" or record.phase == "pending":
+        return None
+    config = {key: value for key, value in record.config.items() if not key.startswith("volatile.")}
+    source = url("storage-pools", pool.name, "volumes", "custom", record.name)
+    return _Visible(source, record.name, (record.description, config, record.member), {"type": "custom"})
+
+
+def _volume_url(view: View, id: str) -> str | None:
+    """Return the URL of the custom volume with the given ID, or None if it does not exist or is being created."""
+    for pool_id, _pool in view.all(POOLS):
+        if (record := view.get(VOLUMES, id, pool_id)) and (visible := _volume(view, pool_id, id, record)):
+            return visible.url
+    return None
+
+
+def _volume_snapshot(view: View, volume_id: str, _id: str, record: VolumeSnapshot) -> _Visible | None:
+    volume = _volume_url(view, volume_id)
+    if volume is None or record.phase == "pending":
+        return None
+    source = f"{volume}/snapshots/{quote(record.name, safe='')}"
+    return _Visible(source, record.name, (record.description, record.expires_at), {"type": "custom"})
+
+
+def _certificate(_view: View, _group: str, fingerprint: str, record: Certificate) -> _Visible:
+    return _Visible(url("certificates", fingerprint), content=record)
+
+
+def _member(_view: View, _group: str, _id: str, record: Member) -> _Visible | None:
+    if record.phase not in SERVING or record.name == STANDALONE:
+        return None
+    return _Visible(url("cluster", "members", record.name), record.name, (record.address, record.fingerprint))
+
+
+@dataclass(frozen=True)
+class ObjectType:
+    """A type of object whose records cause the events `PREFIX-created`, `-updated`, `-renamed` and `-deleted`.
+
+    Attributes:
+        describe: Given a view, a group, an ID and a record, returns the object, or None if clients do not see it.
+        verbs: The verbs for creation, update, rename and deletion, or "" where the change cannot happen.
+    """
+
+    prefix: str
+    table: Table[Any]
+    describe: Callable[[View, str, str, Any], _Visible | None]
+    verbs: tuple[str, str, str, str] = ("created", "updated", "renamed", "deleted")
+
+
+_NO_RENAME = ("created", "updated", "", "deleted")
+OBJECT_TYPES = (
+    ObjectType("instance", CONTAINERS, _instance),
+    ObjectType("instance-snapshot", SNAPSHOTS, partial(_instance_child, "snapshots")),
+    ObjectType("instance-backup", BACKUPS, partial(_instance_child, "backups"), ("created", "", "renamed", "deleted")),
+    ObjectType("image", IMAGES, _image, _NO_RENAME),
+    ObjectType("image-alias", ALIASES, _alias),
+    ObjectType("profile", PROFILES, _profile),
+    ObjectType("network", NETWORKS, partial(_cluster_resource, "networks")),
+    ObjectType("storage-pool", POOLS, partial(_cluster_resource, "storage-pools"), _NO_RENAME),
+    ObjectType("storage-volume", VOLUMES, _volume),
+    ObjectType("storage-volume-snapshot", VOLUME_SNAPSHOTS, _volume_snapshot),
+    ObjectType("certificate", CERTIFICATES, _certificate, _NO_RENAME),
+    ObjectType("cluster-member", MEMBERS, _member, ("added", "updated", "renamed", "removed")),
+)
+_BY_TABLE = {object_type.table.name: object_type for object_type in OBJECT_TYPES}
+EXPLICIT_ACTIONS = {
+    "instance-started": "A container was started.",
+    "instance-stopped": "A container was stopped by force, or with its state.",
+    "instance-shutdown": "A container shut down cleanly, on request or by itself.",
+    "instance-restarted": "A container was restarted, or rebooted by itself.",
+    "instance-paused": "A container was frozen.",
+    "instance-resumed": "A container was unfrozen.",
+    "instance-restored": "A container was restored from the snapshot in `snapshot`.",
+    "image-refreshed": "An image was replaced by a newer one from its source.",
+    "storage-volume-restored": "A custom volume was restored from the snapshot in `snapshot`.",
+    "config-updated": "The server configuration changed.",
+    "cluster-enabled": "A standalone server became the first member of a cluster.",
+    "cluster-certificate-updated": "The cluster certificate was replaced.",
+}
+"""Descriptions, for the manual, of the actions that transaction functions add with `Tx.event`."""
+
+
+def derive(tx: Tx) -> list[Event]:
+    """Return the events for the objects that a transaction creates, updates, renames or deletes."""
+    before, after = tx.peek, tx.preview()
+    return [
+        event
+        for table, group, id in tx.written_keys
+        if table in _BY_TABLE
+        for event in _compare(_BY_TABLE[table], before, after, group, id)
+    ]
+
+
+def _compare(object_type: ObjectType, before: View, after: View, group: str, id: str) -> Iterator[Event]:
+    old_record, new_record = (view.get(object_type.table, id, group) for view in (before, after))
+    old = old_record and object_type.describe(before, group, id, old_record)
+    new = new_record and object_type.describe(after, group, id, new_record)
+    created, updated, renamed, deleted = (f"{object_type.prefix}-{verb}" for verb in object_type.verbs)
+    if old and new:
+        if old.name != new.name:
+            yield Event(renamed, new.url, {"old_name": old.parent + old.name})
+        if old.content != new.content:
+            yield Event(updated, new.url, dict(new.context) if object_type.table is ALIASES else {})
+    elif old:
+        yield Event(deleted, old.url)
+    elif new and getattr(new_record, "phase", "") != "deleting":  # Otherwise its creation is being rolled back.
+        yield Event(created, new.url, dict(new.context))
