@@ -21,8 +21,8 @@ from lxdnode.raft.errors import NotProposed, Stale
 from lxdnode.raft.fsm.state import State, apply
 from lxdnode.raft.fsm.transaction import Members, Outcome, Transaction, encode
 from lxdnode.raft.fsm.watch import Change, Watch
+from lxdnode.raft.histogram import Histogram
 from lxdnode.raft.history.service import HistoryService
-from lxdnode.raft.loop_lag import LagHistogram
 from lxdnode.raft.recovery import Position, back_up
 from lxdnode.raft.status import Status
 from lxdnode.raft.storage import wal
@@ -96,7 +96,12 @@ class RaftNode:
         self._transport = Transport(
             self.identity, dial, self._receive, self._link, self._on_newer_epoch, self._is_removed_member
         )
-        self.loop_lag = LagHistogram()
+        self.loop_lag = Histogram()
+        """How late Raft steps start, which shows whether other work in the process is delaying Raft."""
+        self.sync_durations = self._disk.sync_durations
+        self.elections = 0
+        """Number of terms in which this Raft node has known a leader."""
+        self._last_led_term = -1
         self._wake, self._due = trio.Event(), trio.current_time()
         self._watchers: set[Watch] = set()
         self._nursery: trio.Nursery | None = None
@@ -432,6 +437,9 @@ class RaftNode:
         if self._nursery is not None and neighbours != self._dialled:
             self._dialled = neighbours
             self._transport.dial_to(neighbours, self._nursery)
+        if driver.core.leader is not None and driver.core.term != self._last_led_term:
+            self._last_led_term = driver.core.term
+            self.elections += 1
         self._waiters.wake_ready()
         if driver.core.has_committed_in_term:
             self._leads.set()

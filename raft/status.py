@@ -35,6 +35,11 @@ class Status:
     disk_full: bool
     held: dict[int, int]
 
+    @property
+    def has_quorum(self) -> bool:
+        """Whether this member knows a leader and reaches a majority of the voters."""
+        return self.leader is not None and not self.missing
+
     @classmethod
     def from_node(cls, driver: RawNode, *, is_low_on_space: bool = False) -> Self:
         core, journal = driver.core, driver.journal

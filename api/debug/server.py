@@ -17,7 +17,7 @@ from lxdnode.node.http import h11_limits
 from lxdnode.node.settings.keys import DEBUG_ADDRESS, default_to_loopback
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
-from lxdnode.raft.loop_lag import BOUNDS
+from lxdnode.raft.histogram import BOUNDS
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

@@ -13,7 +13,7 @@ from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.schema_version import outdated_message
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
-from lxdnode.raft.loop_lag import BOUNDS
+from lxdnode.raft.histogram import BOUNDS
 
 
 async def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
@@ -38,7 +38,7 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
         "raft": {
             "voters": [member_db.name_of(view, number) for number in voters],
             "learners": [member_db.name_of(view, number) for number in status.members.learners],
-            "may_fail": max(len(node.members.reachable() & set(voters)) - status.members.quorum, 0),
+            "may_fail": node.members.failure_tolerance(),
         },
         "missing": [member_db.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),

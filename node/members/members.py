@@ -38,6 +38,11 @@ class Members:
         ages = self._store.log.liveness()
         return {number for number, age in ages.items() if age < REACHABLE_WITHIN and number in serving}
 
+    def failure_tolerance(self) -> int:
+        """Return how many of the reachable voters can fail before quorum is lost."""
+        raft_members = self._store.log.status().members
+        return max(len(self.reachable() & set(raft_members.voters)) - raft_members.quorum, 0)
+
     def online(self) -> list[Member]:
         """Return the members that are online and not leaving, sorted by ID. New containers can be placed on them."""
         threshold = self._settings.number("cluster.offline_threshold")

@@ -5,9 +5,11 @@ import errno
 import fcntl
 import os
 import sys
+import time
 from pathlib import Path
 from typing import Protocol
 
+from lxdnode.raft.histogram import Histogram
 from lxdnode.raft.storage.framing import CorruptionError
 
 
@@ -132,6 +134,7 @@ class Directory:
             raise BlockingIOError(f"{path} is in use by another process") from None
         self._open: dict[str, int] = {}
         self._sync = sync
+        self.sync_durations = Histogram()
 
     @property
     def free(self) -> int:
@@ -168,7 +171,9 @@ class Directory:
 
     def sync(self, name: str) -> None:
         if self._sync:
+            started = time.monotonic()
             os.fdatasync(self._descriptor(name))
+            self.sync_durations.record(time.monotonic() - started)
 
     def rewrite_and_sync(self, name: str, start: int, data: bytes) -> None:
         if not self._sync:

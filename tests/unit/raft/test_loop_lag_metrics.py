@@ -6,12 +6,12 @@ from pathlib import Path
 import trio
 
 from lxdnode.raft.fsm.state import State
-from lxdnode.raft.loop_lag import BOUNDS, LagHistogram
+from lxdnode.raft.histogram import BOUNDS, Histogram
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.transactions import member_put, transaction
 
 
-def counted(lateness: LagHistogram, least: float) -> int:
+def counted(lateness: Histogram, least: float) -> int:
     """Return the number of steps that were more than about `least` seconds late."""
     return sum(count for count, bound in zip(lateness.counts, [*BOUNDS, float("inf")], strict=True) if bound > least)
 
@@ -27,7 +27,7 @@ async def test_blocked_event_loop_is_recorded_as_lag(tmp_path: Path, nursery: tr
 
 
 def test_every_lag_value_has_a_bucket() -> None:
-    lateness = LagHistogram()
+    lateness = Histogram()
     for seconds in (-1.0, 0.0, 0.05, 1.0, 1e9):
         lateness.record(seconds)
     assert sum(lateness.counts) == 5
