@@ -20,6 +20,7 @@ from lxdnode.api.forward import Forward, OnOtherMember, forward, relay
 from lxdnode.api.member_connections import ConnectionPool
 from lxdnode.api.request import SCOPE_KEY, ApiRequest, body_length, form
 from lxdnode.api.route import ANY, METHODS, ApiBlueprint, Route
+from lxdnode.api.routes.monitoring import METRICS_ADDRESS_PATHS, PROBE_PATHS
 from lxdnode.api.server.adapter import HTTPConnection, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
@@ -108,6 +109,7 @@ class App(QuartTrio):
         self.after_request(_add_cors_headers)
         self.after_request(_mark_stale)
         self.after_request(_log_request)
+        self.after_request(_count_request)
         self.register_error_handler(OnOtherMember, _forward_to_owner)
         self.register_error_handler(MethodNotAllowed, _handle_unsupported_method)
         self.register_error_handler(HTTPException, _handle_http_error)
@@ -164,6 +166,8 @@ async def _admit(incoming: BaseRequestWebsocket) -> Response | None:
     if incoming.endpoint is None:
         return None  # Quart raises the routing error next.
     route = app.routes[incoming.endpoint]
+    if request.caller.peer.metrics_only and route.path not in METRICS_ADDRESS_PATHS:
+        raise NotFound
     if route.method != ANY and (response := await _check_access(route, request)):
         return response
     if request.headers.get("content-type", "").startswith(_FORM) and body_length(request.headers) in _FORM_SIZES:
@@ -185,7 +189,7 @@ async def _check_access(route: Route, request: ApiRequest) -> Response | None:
         if route.websocket or not request.node.logins.applies_to(request.headers):
             raise
         return responses.login(*await request.node.logins.challenge(request.headers))
-    if request.method == "HEAD":
+    if request.method == "HEAD" and route.path not in PROBE_PATHS:
         return _unknown_method("HEAD")
     if not is_known and "transfer-encoding" in request.headers:
         raise Invalid("Chunked request bodies are accepted only from trusted clients: send a Content-Length header")
@@ -244,6 +248,18 @@ async def _log_request(response: Response) -> Response:
     else:
         log = logger.warning if status == 500 else logger.info
         log("request refused", **summary, status=status, why=request.error)
+    return response
+
+
+async def _count_request(response: Response) -> Response:
+    """Count a request in the metrics, by its route's pattern: clients choose the path and could invent methods."""
+    request: ApiRequest | None = _scope().get(SCOPE_KEY)
+    if request is None or isinstance(response, Forward):
+        return response
+    route = current_app.routes.get(quart.request.endpoint or "")
+    method = request.method if request.method in METHODS else "other"
+    seconds = None if route is None or route.long_running else trio.current_time() - request.started_at
+    request.services.metrics.count_request(method, route.path if route else "unknown", response.status_code, seconds)
     return response
 
 

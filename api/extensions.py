@@ -164,6 +164,10 @@ ADDITIONAL = (
     Extension("cloud_init", "full"),
     Extension("event_location", "full"),
     Extension("event_lifecycle_requestor_address", "full"),
+    Extension("network_counters_errors_dropped", "full"),
+    Extension("metrics", "full"),
+    Extension("metrics_cpu_seconds", "full"),
+    Extension("metrics_authentication", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

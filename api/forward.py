@@ -231,7 +231,7 @@ def websocket_owner(node: Node, scope: Mapping[str, Any]) -> tuple[int, Caller] 
     headers: Mapping[str, str] = scope["lxdnode.headers"]
     path: str = scope["path"]
     prefix, suffix = "/1.0/operations/", "/websocket"
-    if not (path.startswith(prefix) and path.endswith(suffix)):
+    if not (path.startswith(prefix) and path.endswith(suffix)) or scope["state"]["peer"].metrics_only:
         return None
     member = node.operations.owner(path[len(prefix) : -len(suffix)])
     caller = identify(node.trust, scope["state"]["peer"], headers)

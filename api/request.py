@@ -341,6 +341,11 @@ class ApiRequest:
         return await run_until(function, self._body.wait_disconnected, self._shutting_down.wait)
 
     @property
+    def is_shutting_down(self) -> bool:
+        """Whether the daemon is only finishing its running requests before it exits."""
+        return self._shutting_down.is_set()
+
+    @property
     def limit(self) -> int:
         """Maximum size in bytes of a buffered request body, which depends on whether the caller is trusted."""
         return JSON_LIMIT if self.caller.trusted else UNTRUSTED_JSON_LIMIT

@@ -44,6 +44,7 @@ from lxdnode.node.instances.manager import ContainerManager
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.peers import Peers, dial_raft
+from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
@@ -192,6 +193,7 @@ class _Daemon:
             events=self._events,
             feeds=EventForwarder(node.store, node.peers, self._events),
             history=History(node.store, node.peers),
+            metrics=Metrics(node, containers.runner, storage),
             configuration=configuration,
             endpoints=endpoints,
             images=images,

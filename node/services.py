@@ -11,6 +11,7 @@ from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
@@ -30,6 +31,7 @@ class Services:
     events: Events
     feeds: EventForwarder
     history: History
+    metrics: Metrics
     configuration: Configuration
     endpoints: Endpoints
     images: Images

@@ -19,6 +19,7 @@ from lxdnode.api.routes import (
     internal_moves,
     internal_orphans,
     internal_recovery,
+    monitoring,
     networks,
     operations,
     profiles,
@@ -30,6 +31,7 @@ from lxdnode.api.routes import (
 
 BLUEPRINTS = (
     server.blueprint,
+    monitoring.blueprint,
     certificates.blueprint,
     profiles.blueprint,
     instances.blueprint,

@@ -7,7 +7,6 @@ from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.certificates import Certificate, CertificatePut, CertificatesPost
 from lxdnode.node.certificates import db as certificate_db
-from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.certificates.records import Certificate as Record
 from lxdnode.node.errors import Invalid
 from lxdnode.node.store.tables import Tx
@@ -20,8 +19,8 @@ async def list_certificates(request: ApiRequest) -> Response:
     """List the trusted certificates as URLs or, with `recursion`, as objects."""
     view = await request.view()
     if request.recursion:
-        return sync([_render(fingerprint, record) for fingerprint, record in view.all(CERTIFICATES)])
-    return sync([_url(fingerprint) for fingerprint, _record in view.all(CERTIFICATES)])
+        return sync([_render(fingerprint, record) for fingerprint, record in certificate_db.list_all(view)])
+    return sync([_url(fingerprint) for fingerprint, _record in certificate_db.list_all(view)])
 
 
 @blueprint.api_route("POST", "/1.0/certificates", allow_untrusted=True, body=CertificatesPost, idempotent=True)
@@ -37,7 +36,7 @@ async def add_certificate(request: ApiRequest) -> Response:
 
     def add(tx: Tx) -> str:
         check(tx)
-        return certificate_db.add(tx, der, name)
+        return certificate_db.add(tx, der, name, body.type)
 
     return created(_url(await request.transact(add)))
 
@@ -68,7 +67,7 @@ async def show_certificate(request: ApiRequest) -> Response:
     "PUT", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, idempotent=True
 )
 async def replace_certificate(request: ApiRequest) -> Response:
-    """Replace a trusted certificate's name and type."""
+    """Replace a trusted certificate's name. Its type cannot be changed."""
     body = await request.json(CertificatePut)
     return await _change(request, body.name or "", body.type or "")
 

@@ -1,5 +1,7 @@
 """TLS listener on core.https_address and cluster.https_address, for API and Raft connections, selected by ALPN.
 
+It also listens on core.metrics_address, and marks the peers there as `metrics_only`.
+
 Addresses and certificates can change at run time. As in LXD, any client certificate passes the handshake and is
 authenticated later by fingerprint. That requires pyOpenSSL, because Python's `ssl` rejects self-signed certificates.
 """
@@ -27,6 +29,7 @@ from lxdnode.node.auth.identity import Peer
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.members.peers import MEMBER_SNI
+from lxdnode.node.settings.keys import METRICS_SCHEME
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
 from lxdnode.node.tls.fingerprint import fingerprint_of
 from lxdnode.node.tls.keypair import KeyPair
@@ -152,10 +155,10 @@ class TlsListener:
 
     async def _open(self, addresses: Collection[str]) -> None:
         for address in sorted(set(addresses) - self.addresses):
-            bound = await _bind_with_retry(address)
+            bound = await _bind_with_retry(address.removeprefix(METRICS_SCHEME))
             assert self._nursery is not None, "run() must be started first"
             self._accepting[address] = trio.CancelScope()
-            self._nursery.start_soon(self._accept, bound, self._accepting[address])
+            self._nursery.start_soon(self._accept, bound, self._accepting[address], address.startswith(METRICS_SCHEME))
 
     async def _open_again(self, addresses: Collection[str]) -> None:
         """Rebind the previous addresses after a failed change, logging and skipping any that fail."""
@@ -165,14 +168,14 @@ class TlsListener:
             except OSError as error:
                 logger.error("failed to listen on a previous address again", address=address, error=str(error))
 
-    async def _accept(self, bound: socket.socket, scope: trio.CancelScope) -> None:
+    async def _accept(self, bound: socket.socket, scope: trio.CancelScope, metrics_only: bool) -> None:
         assert self._nursery is not None
         with scope, trio.socket.from_stdlib_socket(bound) as listening:
             while True:
                 accepted = await accept(listening)
-                self._nursery.start_soon(self._serve, accepted)
+                self._nursery.start_soon(self._serve, accepted, metrics_only)
 
-    async def _serve(self, accepted: trio.socket.SocketType) -> None:
+    async def _serve(self, accepted: trio.socket.SocketType, metrics_only: bool) -> None:
         """Perform the TLS handshake with one client and serve its connection."""
         stream = TLSStream(trio.SocketStream(accepted), self._context)
         try:
@@ -182,20 +185,22 @@ class TlsListener:
             with self._waiting.track(host) as waiting:
                 await queue.enter()
             if not waiting.cancel_called:
-                await self._handshake_and_serve(stream, queue, host, port)
+                await self._handshake_and_serve(stream, queue, host, port, metrics_only)
         except OSError as error:
             logger.debug("client disconnected before it was served", error=str(error))
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _handshake_and_serve(self, stream: TLSStream, queue: _HandshakeQueue, host: str, port: int) -> None:
+    async def _handshake_and_serve(
+        self, stream: TLSStream, queue: _HandshakeQueue, host: str, port: int, metrics_only: bool
+    ) -> None:
         with self._untrusted.track(host) as scope:
             if not await self._handshake(stream, queue):
                 return
-            peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+            peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", metrics_only)
             if self._server.trusts(peer):
                 self._untrusted.untrack(scope)
-            if stream.protocol == RAFT:
+            if stream.protocol == RAFT and not metrics_only:
                 await self._on_raft(stream, peer)
             else:
                 await self._server.serve(stream, peer, partial(self._untrusted.untrack, scope))
@@ -213,10 +218,17 @@ class TlsListener:
             return False
         return True
 
-    def _peer(self, certificate: bytes, address: str) -> Peer:
+    def _peer(self, certificate: bytes, address: str, metrics_only: bool) -> Peer:
         signed = self._authority is None or (bool(certificate) and is_signed(certificate, self._authority))
         fingerprint = fingerprint_of(certificate) if certificate else ""
-        return Peer(kind="tls", address=address, certificate=certificate, fingerprint=fingerprint, signed=signed)
+        return Peer(
+            kind="tls",
+            address=address,
+            certificate=certificate,
+            fingerprint=fingerprint,
+            signed=signed,
+            metrics_only=metrics_only,
+        )
 
 
 async def _bind_with_retry(address: str) -> socket.socket:

@@ -78,6 +78,10 @@ class Interface:
     bytes_sent: int = 0
     packets_received: int = 0
     packets_sent: int = 0
+    errors_received: int = 0
+    errors_sent: int = 0
+    packets_dropped_inbound: int = 0
+    packets_dropped_outbound: int = 0
     addresses: list[Address] = field(default_factory=list)
 
 
@@ -331,9 +335,16 @@ def _interface(flags: int, attributes: dict[int, bytes]) -> Interface:
         master=number(_IFLA_MASTER),
     )
     if _IFLA_STATS64 in attributes:
-        received, sent, bytes_received, bytes_sent = struct.unpack_from("=4Q", attributes[_IFLA_STATS64])
-        interface.packets_received, interface.packets_sent = received, sent
-        interface.bytes_received, interface.bytes_sent = bytes_received, bytes_sent
+        (
+            interface.packets_received,
+            interface.packets_sent,
+            interface.bytes_received,
+            interface.bytes_sent,
+            interface.errors_received,
+            interface.errors_sent,
+            interface.packets_dropped_inbound,
+            interface.packets_dropped_outbound,
+        ) = struct.unpack_from("=8Q", attributes[_IFLA_STATS64])
     return interface
 
 

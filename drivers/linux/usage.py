@@ -38,7 +38,7 @@ def read(init: Process, groups: ContainerCgroups, layout: Layout) -> Usage:
         memory_peak=memory[1],
         swap=memory[2],
         swap_peak=memory[3],
-        processes=_processes(groups, layout),
+        processes=count_processes(groups, layout),
         interfaces=_interfaces(init),
     )
 
@@ -51,14 +51,15 @@ def _interfaces(init: Process) -> list[Interface]:
         return []
 
 
-def _number(groups: ContainerCgroups, controller: str, file: str) -> int | None:
+def read_number(groups: ContainerCgroups, controller: str, file: str) -> int | None:
+    """Return the number in a cgroup file, or None if the file is unavailable or says `max`."""
     text = groups.read(controller, file)
     return int(text) if text and text.isdigit() else None
 
 
 def _cpu(groups: ContainerCgroups, layout: Layout) -> int:
     if layout.version("cpuacct") == 1:
-        usage = _number(groups, "cpuacct", "cpuacct.usage")
+        usage = read_number(groups, "cpuacct", "cpuacct.usage")
         return -1 if usage is None else usage
     for line in (groups.read("", "cpu.stat") or "").splitlines():
         name, _, value = line.partition(" ")
@@ -68,20 +69,21 @@ def _cpu(groups: ContainerCgroups, layout: Layout) -> int:
 
 
 def _memory_v1(groups: ContainerCgroups) -> tuple[int, int, int, int]:
-    usage = _number(groups, "memory", "memory.usage_in_bytes") or 0
-    peak = _number(groups, "memory", "memory.max_usage_in_bytes") or 0
-    both = _number(groups, "memory", "memory.memsw.usage_in_bytes")
-    both_peak = _number(groups, "memory", "memory.memsw.max_usage_in_bytes")
+    usage = read_number(groups, "memory", "memory.usage_in_bytes") or 0
+    peak = read_number(groups, "memory", "memory.max_usage_in_bytes") or 0
+    both = read_number(groups, "memory", "memory.memsw.usage_in_bytes")
+    both_peak = read_number(groups, "memory", "memory.memsw.max_usage_in_bytes")
     return usage, peak, max((both or usage) - usage, 0), max((both_peak or peak) - peak, 0)
 
 
 def _memory_v2(groups: ContainerCgroups) -> tuple[int, int, int, int]:
     files = ("memory.current", "memory.peak", "memory.swap.current", "memory.swap.peak")
-    usage, peak, swap, swap_peak = (_number(groups, "memory", file) or 0 for file in files)
+    usage, peak, swap, swap_peak = (read_number(groups, "memory", file) or 0 for file in files)
     return usage, peak, swap, swap_peak
 
 
-def _processes(groups: ContainerCgroups, layout: Layout) -> int:
+def count_processes(groups: ContainerCgroups, layout: Layout) -> int:
+    """Return the number of processes in a container. With the pids controller, this includes threads."""
     if layout.version("pids"):
-        return _number(groups, "pids", "pids.current") or 0
+        return read_number(groups, "pids", "pids.current") or 0
     return len((groups.read("cpuacct", "cgroup.procs") or "").split())

@@ -27,6 +27,8 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     signed: bool = True
     """False in PKI mode if the CA did not sign the certificate. Such a client is never trusted by its certificate."""
+    metrics_only: bool = False
+    """Whether the client connected to `core.metrics_address`, where it is never trusted."""
     uid: int = -1
     gid: int = -1
     pid: int = -1

@@ -14,13 +14,13 @@ from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.node.auth.identity import Caller, Peer
-from lxdnode.node.certificates.records import CERTIFICATES
+from lxdnode.node.certificates.records import CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.settings import candid as rules
-from lxdnode.node.settings.keys import ORIGIN, SERVER_KEYS
+from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS
 from lxdnode.node.settings.settings import Settings, value_of
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
@@ -141,6 +141,8 @@ class Authenticator:
 
         `headers` has lowercase names, and includes `origin` only for a cross-site request.
         """
+        if peer.metrics_only:
+            return None
         member = self.member_of(peer.fingerprint) if peer.fingerprint else 0
         if member:
             return Caller(peer=peer, trusted=True, author=f"member:{member}", member=member)
@@ -157,6 +159,14 @@ class Authenticator:
         if not peer.fingerprint or not self.is_client(peer):
             return None
         return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}", origin=origin)
+
+    def may_read_metrics(self, peer: Peer, headers: Mapping[str, str]) -> bool:
+        """Return whether a client that is otherwise untrusted may read the metrics."""
+        if not self._settings.flag(METRICS_AUTHENTICATION):
+            return True
+        view = self._store.view()
+        is_known = any(view.get(table, peer.fingerprint) for table in TABLES.values())
+        return is_known and is_valid(peer) and _is_origin_allowed(headers.get("origin"), view)
 
     def is_still_trusted(self, caller: Caller) -> bool:
         """Return whether the caller of a running websocket or operation is still trusted.
@@ -233,8 +243,9 @@ class Authenticator:
         return max((member.number for member in removed if member.fingerprint == fingerprint), default=0)
 
     def is_client(self, peer: Peer) -> bool:
-        """Return whether a peer's certificate is in the trust store and currently valid."""
-        return self._store.view().get(CERTIFICATES, peer.fingerprint) is not None and is_valid(peer)
+        """Return whether a peer's certificate is trusted with full access and currently valid."""
+        record = self._store.view().get(CERTIFICATES, peer.fingerprint)
+        return record is not None and record.type == "client" and is_valid(peer)
 
 
 def is_valid(peer: Peer) -> bool:

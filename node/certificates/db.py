@@ -1,19 +1,20 @@
-"""Database queries and transactions for trusted client certificates."""
+"""Database queries and transactions for the certificates in the trust store."""
 
 import base64
 import ssl
 
+import msgspec
 from cryptography import x509
 
-from lxdnode.node.certificates.records import CERTIFICATES, Certificate
+from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
 
 def check_type(kind: str) -> None:
-    """Check that a certificate type is "client", the only supported type."""
-    if kind != "client":
+    """Check that a certificate type is "client" or "metrics"."""
+    if kind not in TABLES:
         raise Invalid(f"Unknown request type {kind}")
 
 
@@ -43,6 +44,18 @@ def check_parsable(der: bytes) -> bytes:
     return der
 
 
+def list_all(view: View) -> list[tuple[str, Certificate]]:
+    """Return (fingerprint, record) for each certificate in the trust store, sorted by fingerprint.
+
+    An older member can add a metrics certificate again as a client certificate. It then is one, and is listed as one.
+    """
+    return sorted((dict(view.all(METRICS_CERTIFICATES)) | dict(view.all(CERTIFICATES))).items())
+
+
+def _get(view: View, fingerprint: str) -> Certificate | None:
+    return view.get(CERTIFICATES, fingerprint) or view.get(METRICS_CERTIFICATES, fingerprint)
+
+
 def find(view: View, prefix: str) -> tuple[str, Certificate]:
     """Return the full fingerprint and record of the trusted certificate whose fingerprint starts with `prefix`.
 
@@ -50,10 +63,10 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
         NotFound: No certificate matches.
         Invalid: More than one certificate matches.
     """
-    exact = view.get(CERTIFICATES, prefix)
+    exact = _get(view, prefix)
     if exact is not None:
         return prefix, exact
-    found = [item for item in view.all(CERTIFICATES) if item[0].startswith(prefix)]
+    found = [item for item in list_all(view) if item[0].startswith(prefix)]
     if not prefix or not found:
         raise NotFound(f"Certificate '{prefix}' not found")
     if len(found) > 1:
@@ -61,29 +74,29 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
     return found[0]
 
 
-def add(tx: Tx, der: bytes, name: str) -> str:
-    """Add a DER certificate to the trust store, and return its fingerprint."""
+def add(tx: Tx, der: bytes, name: str, kind: str = "client") -> str:
+    """Add a DER certificate of a valid type to the trust store, and return its fingerprint."""
     fingerprint = fingerprint_of(der)
-    if tx.get(CERTIFICATES, fingerprint) is not None:
+    if _get(tx, fingerprint) is not None:
         raise Invalid("Certificate already in trust store")
-    tx.put(CERTIFICATES, fingerprint, Certificate(name=name, certificate=ssl.DER_cert_to_PEM_cert(der)))
+    tx.put(TABLES[kind], fingerprint, Certificate(name=name, type=kind, certificate=ssl.DER_cert_to_PEM_cert(der)))
     return fingerprint
 
 
 def change(tx: Tx, fingerprint: str, name: str | None, kind: str | None) -> None:
-    """Update a trusted certificate's name and validate its type. Arguments that are None are ignored."""
+    """Rename a certificate and check that its type stays the same. Arguments that are None are ignored."""
     full, record = find(tx, fingerprint)
-    if kind is not None:
+    if kind is not None and kind != record.type:
         check_type(kind)
-    tx.put(
-        CERTIFICATES,
-        full,
-        Certificate(name=record.name if name is None else name, type="client", certificate=record.certificate),
-    )
+        raise Invalid("The certificate type cannot be changed: remove the certificate and add it again")
+    table = CERTIFICATES if tx.get(CERTIFICATES, full) else METRICS_CERTIFICATES
+    tx.put(table, full, msgspec.structs.replace(record, name=record.name if name is None else name))
 
 
 def remove(tx: Tx, fingerprint: str) -> str:
     """Remove a certificate from the trust store, and return its full fingerprint."""
     full, _record = find(tx, fingerprint)
-    tx.delete(CERTIFICATES, full)
+    for table in TABLES.values():
+        if tx.get(table, full) is not None:
+            tx.delete(table, full)
     return full

@@ -1,4 +1,4 @@
-"""Log warnings about offline members, clock skew and a full disk.
+"""Determine this member's readiness, and log warnings about offline members, clock skew and a full disk.
 
 The leader reports offline members and clock skew, and each member reports its own disk. Each change is logged once. No
 cluster decision depends on the wall clock.
@@ -19,6 +19,20 @@ MAX_CLOCK_SKEW = 1.0
 """Maximum tolerated clock skew in seconds. Certificates, expiry times and displayed timestamps depend on the clock."""
 POLL_INTERVAL = 1.0
 """Seconds between checks. Neither missed heartbeats nor clock drift produce an event."""
+
+
+def unready_reason(node: Node) -> str:
+    """Return why this member cannot accept changes, or "" if it can. Untrusted clients get to see the text."""
+    status = node.log.status()
+    problems = {
+        "shutting down": node.shutdown.is_set(),
+        "not a cluster member": status.removed or status.superseded,
+        "upgrade required": status.needs_level is not None,
+        "no quorum": not status.has_quorum,
+        "disk full": status.disk_full,
+        "starting": not node.ready.is_set(),
+    }
+    return next((reason for reason, applies in problems.items() if applies), "")
 
 
 async def watch_presence(node: Node, raft: RaftNode) -> None:

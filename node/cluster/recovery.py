@@ -12,7 +12,7 @@ from typing import NoReturn
 import msgspec
 import trio
 
-from lxdnode.node.certificates.records import CERTIFICATES
+from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
@@ -21,8 +21,8 @@ from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, SERVING, Member
 from lxdnode.node.settings import candid
-from lxdnode.node.settings.keys import ORIGIN, PASSWORD
-from lxdnode.node.settings.records import CLUSTER, SETTINGS
+from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, PASSWORD
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.tables import Tx, View
@@ -300,9 +300,12 @@ def _keep_common_trust(tx: Tx, present: View) -> None:
 
     Clients that were revoked since the backup stay revoked, and those added since lose access.
     """
-    for fingerprint, _certificate in list(tx.all(CERTIFICATES)):
-        if present.get(CERTIFICATES, fingerprint) is None:
-            tx.delete(CERTIFICATES, fingerprint)
+    for table in CERTIFICATE_TABLES.values():
+        for fingerprint, _certificate in list(tx.all(table)):
+            if present.get(table, fingerprint) is None:
+                tx.delete(table, fingerprint)
+    if present.get(SETTINGS, METRICS_AUTHENTICATION, CLUSTER_EXTRA) is None:
+        tx.delete(SETTINGS, METRICS_AUTHENTICATION, CLUSTER_EXTRA)
     for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS):
         if any(tx.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
             for key in keys:

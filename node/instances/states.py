@@ -3,8 +3,8 @@
 For a listing (API extension `container_full`), all members are queried in parallel.
 """
 
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import Any, TypeVar
 
 import structlog
 import trio
@@ -22,6 +22,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
+T = TypeVar("T")
 
 PATH = "/internal/containers/states"
 _MAX_CONCURRENT_READS = 4
@@ -29,7 +30,7 @@ _MAX_CONCURRENT_READS = 4
 _SLOT_TIMEOUT = 0.25
 """Seconds after which a slow container no longer counts towards `_MAX_CONCURRENT_READS`."""
 _READ_TIMEOUT = 3.0
-"""Seconds, on an idle host, after which a listing omits a container's state. Container root can block the read."""
+"""Seconds, on an idle host, after which a listing or scrape omits a container. Container root can block the read."""
 States = dict[str, Any]
 """API state objects by container ID."""
 _NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
@@ -81,6 +82,10 @@ def _interface(one: Interface, host_interfaces: dict[int, str]) -> dict[str, Any
             "bytes_sent": one.bytes_sent,
             "packets_received": one.packets_received,
             "packets_sent": one.packets_sent,
+            "errors_received": one.errors_received,
+            "errors_sent": one.errors_sent,
+            "packets_dropped_inbound": one.packets_dropped_inbound,
+            "packets_dropped_outbound": one.packets_dropped_outbound,
         },
         "hwaddr": one.hwaddr,
         "host_name": host_interfaces.get(one.peer, "") if one.peer else "",
@@ -91,20 +96,26 @@ def _interface(one: Interface, host_interfaces: dict[int, str]) -> dict[str, Any
 
 
 async def local_states(node: Node, runner: Runner, view: View) -> States:
-    """Return the states of this member's containers, omitting any that exit or time out while being read.
+    """Return the states of this member's containers, omitting any that exit or time out while being read."""
+    host_interfaces = await trio.to_thread.run_sync(interface_names)
+    ids = (id for id, container in view.all(CONTAINERS) if container.member == node.member)
+    return await read_each(ids, lambda id: read(runner, expand(view, id), host_interfaces))
+
+
+async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+    """Call `read_one` for a few containers at a time, and return the results by ID without failures and timeouts.
 
     Each container has its own timeout. There is no overall timeout, because the duration grows with the number of
     containers.
     """
-    found: States = {}
-    host_interfaces = await trio.to_thread.run_sync(interface_names)
-    pending = (id for id, container in view.all(CONTAINERS) if container.member == node.member)
+    results: dict[str, T] = {}
+    pending = iter(ids)
     timeout = scaled_timeout(_READ_TIMEOUT)
 
     async def add(id: str, done: trio.Event) -> None:
         try:
             with trio.fail_after(timeout):
-                found[id] = await read(runner, expand(view, id), host_interfaces)
+                results[id] = await read_one(id)
         except trio.TooSlowError:
             logger.warning(
                 "omitting container state from listing", container=id, error=f"no response in {timeout:.0f} s"
@@ -122,7 +133,7 @@ async def local_states(node: Node, runner: Runner, view: View) -> States:
     async with trio.open_nursery() as nursery:
         for _ in range(_MAX_CONCURRENT_READS):
             nursery.start_soon(work)
-    return found
+    return results
 
 
 async def states_by_member(node: Node, runner: Runner, view: View, members: Collection[int]) -> dict[int, States]:

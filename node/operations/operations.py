@@ -3,7 +3,7 @@
 import hashlib
 import secrets
 import uuid
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from functools import partial
@@ -242,6 +242,8 @@ class Operations:
         self._known: dict[str, Operation] = {}
         self._results: OrderedDict[str, tuple[Operation, int]] = OrderedDict()
         self._results_size = 0
+        self.finished = Counter[int]()
+        """Number of finished operations by final status."""
 
     def create(
         self,
@@ -294,6 +296,7 @@ class Operations:
     async def _run_and_expire(self, operation: Operation, run: Run | None) -> None:
         try:
             await operation.perform(run)
+            self.finished[operation.status] += 1
             await trio.sleep(LISTED_SECONDS)
         finally:
             del self._known[operation.id]

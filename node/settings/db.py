@@ -5,9 +5,19 @@ from collections.abc import Mapping
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.node.errors import Invalid
 from lxdnode.node.settings import candid
-from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, PASSWORD, SERVER_KEYS, covers, is_wildcard, normalise
-from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting, member_group
-from lxdnode.node.settings.settings import effective
+from lxdnode.node.settings.keys import (
+    ADDRESS,
+    CLUSTER_ADDRESS,
+    METRICS_ADDRESS,
+    METRICS_SCHEME,
+    PASSWORD,
+    SERVER_KEYS,
+    covers,
+    is_wildcard,
+    normalise,
+)
+from lxdnode.node.settings.records import SETTINGS, Setting
+from lxdnode.node.settings.settings import effective, group_of
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 
@@ -62,8 +72,8 @@ def change(tx: Tx, member: int, values: Values, hashed: str, replace: bool) -> s
     stored = check(values, hashed)
     kept = PASSWORD if values.get(PASSWORD) is True else None
     current = effective(tx, member)
-    if replace:
-        stored |= {name: "" for name in current if name not in stored and name != kept}
+    if replace:  # Keys that only a newer version knows are kept.
+        stored |= {name: "" for name in current if name not in stored and name != kept and SERVER_KEYS.find(name)}
     changed = {
         name for name, value in stored.items() if value != current.get(name, "") and _differs(name, value, current)
     }
@@ -93,14 +103,16 @@ def advertised_address(config: Mapping[str, str]) -> str:
 
 
 def listen_addresses(config: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the addresses to listen on, from `core.https_address` and `cluster.https_address`.
+    """Return the listen addresses, from `core.https_address`, `cluster.https_address` and `core.metrics_address`.
 
-    The cluster address is omitted if the listener on `core.https_address` already accepts connections to it.
+    The cluster address is omitted if the listener on `core.https_address` already accepts connections to it. The
+    metrics address is prefixed with `METRICS_SCHEME`.
     """
     address, own = config.get(ADDRESS, ""), config.get(CLUSTER_ADDRESS, "")
-    if not own or (address and covers(address, own)):
-        return (address,) if address else ()
-    return (address, own) if address else (own,)
+    metrics = config.get(METRICS_ADDRESS, "")
+    if address and own and covers(address, own):
+        own = ""
+    return tuple(filter(None, (address, own, metrics and METRICS_SCHEME + metrics)))
 
 
 def _differs(name: str, value: str, current: Mapping[str, str]) -> bool:
@@ -112,7 +124,7 @@ def _differs(name: str, value: str, current: Mapping[str, str]) -> bool:
 def _write(tx: Tx, member: int, name: str, value: str) -> None:
     key = SERVER_KEYS.find(name)
     assert key is not None
-    group = member_group(member) if key.member else CLUSTER
+    group = group_of(key, member)
     if value in ("", key.default):
         tx.delete(SETTINGS, name, group)
     else:

@@ -183,6 +183,21 @@ SERVER_KEYS = Table(
             extension="macaroon_authentication",
             doc="Old name of candid.api.url; ignored if candid.api.url is set",
         ),
+        Key(
+            "core.metrics_address",
+            live=True,
+            member=True,
+            extension="metrics",
+            doc="host[:port] of an HTTPS listener for only the metrics and health checks; the port defaults to 9100",
+        ),
+        Key(
+            "core.metrics_authentication",
+            _boolean,
+            "true",
+            live=True,
+            extension="metrics_authentication",
+            doc="Whether reading the metrics requires a certificate from the trust store",
+        ),
         Key("core.proxy_http", live=True),
         Key("core.proxy_https", live=True),
         Key("core.proxy_ignore_hosts", live=True),
@@ -221,8 +236,10 @@ SERVER_KEYS = Table(
         *(Key(f"storage.{name}", _deprecated(default), default) for name, default in _DEPRECATED.items()),
     ],
 )
-BOOLEAN_KEYS = frozenset({"backups.trusted", "core.https_allowed_credentials", "images.auto_update_cached"})
-ADDRESS_KEYS = frozenset({"cluster.https_address", "core.debug_address", "core.https_address"})
+BOOLEAN_KEYS = frozenset(
+    {"backups.trusted", "core.https_allowed_credentials", "core.metrics_authentication", "images.auto_update_cached"}
+)
+ADDRESS_KEYS = frozenset({"cluster.https_address", "core.debug_address", "core.https_address", "core.metrics_address"})
 PASSWORD = "core.trust_password"
 LOGIN_SECRET = "candid.secret"
 """Name of the key that signs Candid logins. It is stored with the settings but never shown to clients."""
@@ -234,6 +251,11 @@ ADDRESS = "core.https_address"
 DEBUG_ADDRESS = "core.debug_address"
 ORIGIN = "core.https_allowed_origin"
 CLUSTER_ADDRESS = "cluster.https_address"
+METRICS_ADDRESS = "core.metrics_address"
+METRICS_AUTHENTICATION = "core.metrics_authentication"
+METRICS_SCHEME = "metrics://"
+"""Prefix of a listen address on which only the metrics and health checks are served."""
+_METRICS_PORT = 9100
 
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "dklen": 64, "maxmem": 64 << 20}
 
@@ -282,8 +304,10 @@ def covers(listening: str, address: str) -> bool:
 
 def normalise(name: str, value: str) -> str:
     """Normalize a configuration value for storage: booleans become true or false, and addresses get a port."""
-    if name in BOOLEAN_KEYS:
+    if name in BOOLEAN_KEYS and value:  # An empty value resets the key to its default, which may be true.
         return "true" if is_true(value) else "false"
+    if name == METRICS_ADDRESS:
+        return with_port(value, _METRICS_PORT)
     return with_port(value) if name in ADDRESS_KEYS else value
 
 

@@ -1,24 +1,30 @@
 """Read a member's effective server configuration from the local database."""
 
-from lxdnode.drivers.config import is_true
-from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, SERVER_KEYS
-from lxdnode.node.settings.records import CLUSTER, SETTINGS, member_group
+from lxdnode.drivers.config import Key, is_true
+from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, METRICS_ADDRESS, METRICS_AUTHENTICATION, SERVER_KEYS
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, member_group
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 
 
 def effective(view: View, member: int) -> dict[str, str]:
     """Return a member's non-default settings, both cluster-wide and member-specific."""
-    shared = {name: setting.value for name, setting in view.all(SETTINGS, CLUSTER)}
-    own = {name: setting.value for name, setting in view.all(SETTINGS, member_group(member))}
-    return shared | own
+    groups = (CLUSTER, CLUSTER_EXTRA, member_group(member))
+    return {name: setting.value for group in groups for name, setting in view.all(SETTINGS, group)}
+
+
+def group_of(key: Key, member: int) -> str:
+    """Return the database group that holds a member's value of a server configuration key."""
+    if key.member:
+        return member_group(member)
+    return CLUSTER_EXTRA if key.name == METRICS_AUTHENTICATION else CLUSTER
 
 
 def value_of(view: View, member: int, name: str) -> str:
     """Return the value of a server configuration key for a member, or its default."""
     key = SERVER_KEYS.find(name)
     assert key is not None, name
-    setting = view.get(SETTINGS, name, member_group(member) if key.member else CLUSTER)
+    setting = view.get(SETTINGS, name, group_of(key, member))
     return setting.value if setting else key.default
 
 
@@ -41,8 +47,10 @@ class Settings:
         return is_true(self.get(name))
 
     def addresses(self) -> dict[str, str]:
-        """Return this member's `core.https_address` and `cluster.https_address` settings, where set."""
-        return {name: value for name, value in self.all().items() if name in (ADDRESS, CLUSTER_ADDRESS)}
+        """Return this member's API, cluster and metrics addresses, where set."""
+        return {
+            name: value for name, value in self.all().items() if name in (ADDRESS, CLUSTER_ADDRESS, METRICS_ADDRESS)
+        }
 
     def all(self) -> dict[str, str]:
         """Return all of this member's server settings that differ from their defaults."""

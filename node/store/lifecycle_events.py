@@ -8,14 +8,14 @@ with `Tx.event`. Requests that write no record are in `api/request_events.py`.
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import trio
 
-from lxdnode.node.certificates.records import CERTIFICATES, Certificate
+from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, Certificate
 from lxdnode.node.cluster_resources.records import ClusterResource
 from lxdnode.node.images.records import ALIASES, IMAGES, Alias, Image
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Backup, Container, Snapshot
@@ -191,6 +191,7 @@ OBJECT_TYPES = (
     ObjectType("cluster-member", MEMBERS, _member, ("added", "updated", "renamed", "removed")),
 )
 _BY_TABLE = {object_type.table.name: object_type for object_type in OBJECT_TYPES}
+_BY_TABLE[METRICS_CERTIFICATES.name] = replace(_BY_TABLE[CERTIFICATES.name], table=METRICS_CERTIFICATES)
 EXPLICIT_ACTIONS = {
     "instance-started": "A container was started.",
     "instance-stopped": "A container was stopped by force, or with its state.",

@@ -28,6 +28,7 @@ from lxdnode.api.server.tls_listener import TlsListener
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.history.history import History
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, Cluster, Member
+from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
@@ -244,6 +245,7 @@ async def _start(
         events=events,
         feeds=EventForwarder(store, node.peers, events),
         history=History(store, node.peers),
+        metrics=Metrics(node, cast(Any, None), cast(Any, None)),
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),

@@ -13,9 +13,7 @@ NESTED_TYPES = {
     "ContainerState": {
         "disk": "{ContainerStateDisk}",
         "memory": "ContainerStateMemory",
-        "network": "{ContainerStateNetwork}",
     },
-    "ContainerStateNetwork": {"counters": "Counters"},
     "Image": {"update_source": "ImageSource"},
     "Operation": {"resources": "OperationResources"},
     "Profile": _CONFIGURED,

@@ -1,0 +1,49 @@
+"""The /1.0/metrics, /healthz and /readyz endpoints. None of them waits for the cluster."""
+
+from quart.wrappers import Response
+
+from lxdnode.api.forward import forward
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import raw
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.cluster.health import unready_reason
+from lxdnode.node.metrics.exposition import CONTENT_TYPE
+
+blueprint = ApiBlueprint("monitoring", __name__)
+
+PROBE_PATHS = frozenset({"/healthz", "/readyz"})
+METRICS_ADDRESS_PATHS = PROBE_PATHS | {"/", "/1.0", "/1.0/metrics"}
+"""The paths that are served on `core.metrics_address`, where no client is trusted."""
+
+
+def _may_read_metrics(request: ApiRequest) -> bool:
+    # A member that forwards a request has already made this check, with the client's certificate at hand.
+    return request.caller.member is not None or request.node.trust.may_read_metrics(
+        request.caller.peer, request.headers
+    )
+
+
+@blueprint.api_route("GET", "/1.0/metrics", allow_if=_may_read_metrics, extension="metrics", target=True)
+async def show_metrics(request: ApiRequest) -> Response:
+    """Get the metrics of a member and its running containers, in Prometheus's text format."""
+    if (target := request.other_target(request.node.store.view())) is not None:
+        return forward(request, target)
+    return raw(await request.services.metrics.scrape(), content_type=CONTENT_TYPE)
+
+
+@blueprint.api_route("GET", "/healthz", allow_untrusted=True, needs_slot=False)
+async def show_health(request: ApiRequest) -> Response:
+    """Check that the daemon responds. The result is always 200."""
+    return _probe_response("")
+
+
+@blueprint.api_route("GET", "/readyz", allow_untrusted=True, needs_slot=False)
+async def show_readiness(request: ApiRequest) -> Response:
+    """Check that this member can accept changes: 200 if so, otherwise 503 with the reason."""
+    return _probe_response("shutting down" if request.is_shutting_down else unready_reason(request.node))
+
+
+def _probe_response(problem: str) -> Response:
+    response = raw(f"{problem or 'ok'}\n".encode(), {"Cache-Control": "no-store"}, content_type="text/plain")
+    response.status_code = 503 if problem else 200
+    return response

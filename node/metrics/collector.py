@@ -1,0 +1,168 @@
+"""Produce this member's metrics. Only local state is read, so a scrape works without quorum."""
+
+import math
+from collections import Counter, defaultdict
+from contextlib import suppress
+
+import psutil
+import structlog
+import trio
+from cryptography import x509
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.load import scaled_timeout
+from lxdnode.node.certificates import db as certificate_db
+from lxdnode.node.cluster.health import unready_reason
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.members import ONLINE, daemon_version, member_status
+from lxdnode.node.metrics import instances
+from lxdnode.node.metrics.exposition import Samples
+from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
+from lxdnode.node.state import Node
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.version import VERSION
+from lxdnode.raft.histogram import Histogram
+
+logger = structlog.get_logger(__name__)
+_POOL_TIMEOUT = 3.0
+"""Seconds, on an idle host, after which a pool counts as down. Prometheus gives up on a scrape after ten."""
+_FINGERPRINT_DIGITS = 12
+
+
+class Metrics:
+    """Counts API requests and collects all metrics on demand."""
+
+    def __init__(self, node: Node, runner: Runner, pools: Pools) -> None:
+        self._node = node
+        self._runner = runner
+        self._pools = pools
+        self._requests = Counter[tuple[str, str, int]]()
+        self._durations = defaultdict[str, Histogram](Histogram)
+        self._lock = trio.Lock()
+        self._latest = (-math.inf, b"")
+        """The time at which the last collection started, and its result."""
+
+    def count_request(self, method: str, route: str, code: int, seconds: float | None) -> None:
+        """Count an API request. `method` and `route` become labels, so they must come from a fixed set."""
+        self._requests[method, route, code] += 1
+        if seconds is not None:
+            self._durations[method].record(seconds)
+
+    async def scrape(self) -> bytes:
+        """Return the metrics in Prometheus's text format, all of them read after this call began.
+
+        One collection runs at a time, and all callers that waited for it to finish share the next.
+        """
+        requested_at = trio.current_time()
+        async with self._lock:
+            if self._latest[0] <= requested_at:
+                self._latest = (trio.current_time(), await self._collect())
+            return self._latest[1]
+
+    async def _collect(self) -> bytes:
+        samples, node = Samples(), self._node
+        view = node.store.view()
+        async with trio.open_nursery() as nursery:
+            for _id, pool in view.all(POOLS):
+                if pool.member_state(node.member).state == "created":
+                    nursery.start_soon(self._add_pool, samples, pool.name)
+            readings, unreadable = await instances.read_all(self._runner)
+        samples.add("lxd_node_instances_unreadable", unreadable)
+        self._add_daemon(samples)
+        self._add_raft(samples)
+        self._add_members(samples)
+        certificates = self._certificates()
+
+        def finish() -> bytes:
+            instances.add_samples(samples, readings)
+            _add_certificates(samples, certificates)
+            _add_process(samples)
+            return samples.encode()
+
+        return await trio.to_thread.run_sync(finish)
+
+    async def _add_pool(self, samples: Samples, name: str) -> None:
+        try:
+            with trio.fail_after(scaled_timeout(_POOL_TIMEOUT)):
+                resources = await self._pools.driver(name).resources()
+        except (trio.TooSlowError, DriverError, NodeError, OSError) as error:
+            logger.info("failed to read storage pool usage", pool=name, error=str(error) or "timeout")
+            samples.add("lxd_node_storage_pool_up", 0, name)
+        else:
+            samples.add("lxd_node_storage_pool_up", 1, name)
+            samples.add("lxd_node_storage_pool_size_bytes", resources.total, name)
+            samples.add("lxd_node_storage_pool_used_bytes", resources.used, name)
+
+    def _add_daemon(self, samples: Samples) -> None:
+        node, view = self._node, self._node.store.view()
+        samples.add("lxd_node_info", 1, member_db.name_of(view, node.member), VERSION)
+        samples.add("lxd_node_ready", not unready_reason(node))
+        samples.add_histogram("lxd_node_event_loop_lag_seconds", node.log.loop_lag)
+        states = Counter(self._runner.state(id) for id, record in view.all(CONTAINERS) if record.member == node.member)
+        for state in (RUNNING, FROZEN, STOPPED):
+            samples.add("lxd_node_instances", states[state], state.lower())
+        samples.add("lxd_node_operations_running", sum(not operation.is_final for operation in node.operations.all()))
+        for status in (SUCCESS, FAILURE, CANCELLED):
+            samples.add("lxd_node_operations_total", node.operations.finished[status], STATUSES[status].lower())
+        for (method, route, code), count in sorted(self._requests.items()):
+            samples.add("lxd_node_api_requests_total", count, method, route, str(code))
+        for method, durations in sorted(self._durations.items()):
+            samples.add_histogram("lxd_node_api_request_duration_seconds", durations, method)
+
+    def _add_raft(self, samples: Samples) -> None:
+        raft = self._node.log
+        status = raft.status()
+        samples.add("lxd_node_raft_has_quorum", status.has_quorum)
+        samples.add("lxd_node_raft_is_leader", raft.is_leader)
+        samples.add("lxd_node_raft_term", status.term)
+        samples.add("lxd_node_raft_elections_total", raft.elections)
+        samples.add("lxd_node_raft_voters", len(status.members.voters))
+        samples.add("lxd_node_raft_failure_tolerance", self._node.members.failure_tolerance())
+        samples.add("lxd_node_raft_commit_index", status.commit)
+        samples.add("lxd_node_raft_applied_index", status.applied)
+        samples.add("lxd_node_raft_apply_lag_entries", max(status.commit - status.applied, 0))
+        samples.add("lxd_node_raft_disk_full", status.disk_full)
+        samples.add_histogram("lxd_node_raft_fsync_duration_seconds", raft.sync_durations)
+
+    def _add_members(self, samples: Samples) -> None:
+        node, view = self._node, self._node.store.view()
+        ages, skews, reports = node.log.liveness(), node.log.skews(), node.log.reports()
+        threshold = node.settings.number("cluster.offline_threshold")
+        for member in member_db.members(view):
+            status = member_status(view, member, daemon_version(member, reports), ages, threshold).status
+            samples.add("lxd_node_member_online", status == ONLINE, member.name)
+            if member.number in skews:
+                samples.add("lxd_node_member_clock_skew_seconds", skews[member.number], member.name)
+
+    def _certificates(self) -> list[tuple[str, str, str]]:
+        """Return (type, fingerprint, PEM text) for this server's certificates and those in the trust store."""
+        node, view = self._node, self._node.store.view()
+        own = {"server": node.server_keypair}
+        if member_db.is_clustered(view):
+            own["member"] = node.client_keypair
+        return [
+            *((kind, pair.fingerprint, pair.certificate) for kind, pair in own.items()),
+            *((record.type, fingerprint, record.certificate) for fingerprint, record in certificate_db.list_all(view)),
+        ]
+
+
+def _add_certificates(samples: Samples, certificates: list[tuple[str, str, str]]) -> None:
+    for kind, fingerprint, text in certificates:
+        with suppress(ValueError, x509.InvalidVersion):  # An older version may have accepted this certificate.
+            expiry = x509.load_pem_x509_certificate(text.encode()).not_valid_after_utc.timestamp()
+            samples.add(
+                "lxd_node_certificate_expiry_timestamp_seconds", expiry, kind, fingerprint[:_FINGERPRINT_DIGITS]
+            )
+
+
+def _add_process(samples: Samples) -> None:
+    process = psutil.Process()
+    times = process.cpu_times()
+    samples.add("process_cpu_seconds_total", times.user + times.system)
+    samples.add("process_open_fds", process.num_fds())
+    samples.add("process_resident_memory_bytes", process.memory_info().rss)
+    samples.add("process_start_time_seconds", process.create_time())
