@@ -17,7 +17,8 @@ from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness import versions
 from tests.harness.crash.disk_faults import damage
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, scaled_timeout, short_name, within
+from tests.harness.metrics import HttpsClient, add_certificate
 from tests.harness.servers import POOL
 from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
 
@@ -228,6 +229,18 @@ def test_cluster_certificate_cannot_be_replaced_with_older_member(mixed: Cluster
     body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
     with pytest.raises(ApiError, match="m2, m3 must be upgraded first"):
         mixed[1].put("/1.0/cluster/certificate", body)
+
+
+def test_older_member_does_not_trust_metrics_certificate(mixed: Cluster, tmp_path: Path) -> None:
+    upgraded, older = mixed[1], mixed[2]
+    add_certificate(upgraded, tmp_path, "metrics")
+    upgraded.patch("/1.0", {"config": {"core.metrics_authentication": "false"}})
+    add_certificate(upgraded, tmp_path, "client")
+    client, metrics = HttpsClient(older, tmp_path / "client"), HttpsClient(older, tmp_path / "metrics")
+    within(scaled_timeout(30), "the older member has all three changes", lambda: client.status("/1.0/profiles") == 200)
+    assert metrics.status("/1.0/profiles") == metrics.status("/internal/cluster/status") == 403
+    older.lxc("config", "set", "images.auto_update_interval", "1")
+    assert upgraded.get("/1.0")["config"]["core.metrics_authentication"] == "false"
 
 
 def test_forced_removal_requires_upgraded_members(mixed: Cluster) -> None:

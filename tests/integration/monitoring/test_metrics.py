@@ -152,7 +152,7 @@ def test_metrics_certificate_reads_only_metrics(cluster: Cluster, container: Run
     assert client.request("GET", METRICS, {"Origin": "https://example.com"})[0] == 403
     assert b'"auth":"untrusted"' in client.request("GET", "/1.0")[1]
     for route in routes.declarations():
-        if route.path == METRICS or route.method == ANY or route.path.startswith("/1.0/containers"):
+        if route.path in (METRICS, "/readyz") or route.method == ANY or route.path.startswith("/1.0/containers"):
             continue
         path = re.sub("<[^>]+>", container.name, route.path) + "?target=m1"
         request = (route.method, path, WEBSOCKET if route.websocket else {})

@@ -1,0 +1,149 @@
+# Prometheus alert rules for lxd-node. See ../monitoring.md.
+# Use one job per cluster, with a name that starts with "lxd-node".
+groups:
+  - name: lxd-node-cluster
+    rules:
+      - alert: LxdNodeScrapeFailing
+        expr: up{job=~"lxd-node.*"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped"
+          description: The daemon is down or unreachable, or it rejects the metrics certificate. See Prometheus's targets page.
+
+      # No `for`: the leader has already waited for cluster.offline_threshold.
+      - alert: LxdNodeMemberOffline
+        expr: max by (job, member) (lxd_node_member_online == 0 and on (job, instance) lxd_node_raft_is_leader == 1)
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster member {{ $labels.member }} is not online
+          description: Run "lxc cluster list" for the reason. Start or upgrade the member, or remove it if it is lost.
+
+      - alert: LxdNodeNoQuorum
+        expr: lxd_node_raft_has_quorum == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no quorum"
+          description: Containers keep running, but nothing can be changed through this member. Run "lxd-node cluster status" on it.
+
+      - alert: LxdNodeNoFailureTolerance
+        expr: max by (job) (lxd_node_raft_failure_tolerance) == 0 and max by (job) (lxd_node_raft_voters) >= 3
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} loses quorum if another voter fails"
+          description: Bring the offline members back, and postpone maintenance until then.
+
+      - alert: LxdNodeNotReady
+        expr: lxd_node_ready == 0 and lxd_node_raft_has_quorum == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not accept changes"
+          description: Its /readyz page gives the reason.
+
+      - alert: LxdNodeFrequentElections
+        expr: max by (job) (increase(lxd_node_raft_elections_total[15m])) > 5
+        labels:
+          severity: warning
+        annotations:
+          summary: The leader of {{ $labels.job }} keeps changing
+          description: Look for packet loss between the members, slow disks and event loop lag.
+
+      - alert: LxdNodeMemberBehind
+        expr: max by (job) (lxd_node_raft_commit_index) - on (job) group_right lxd_node_raft_applied_index > 1000
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value }} changes behind the cluster"
+          description: Check its disk and its connection to the leader.
+
+      - alert: LxdNodeClockSkew
+        expr: max by (job, member) (abs(lxd_node_member_clock_skew_seconds)) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The clock of {{ $labels.member }} differs from the leader's by {{ $value | humanizeDuration }}
+          description: Enable time synchronization on all members.
+
+      - alert: LxdNodeCertificateExpiring
+        expr: min by (job, type, fingerprint) (lxd_node_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: The {{ $labels.type }} certificate {{ $labels.fingerprint }} expires within 30 days, or has expired
+          description: Replace it. Remove client and metrics certificates that are no longer used from the trust store.
+
+  - name: lxd-node-members
+    rules:
+      - alert: LxdNodeDatabaseDiskFull
+        expr: lxd_node_raft_disk_full == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no space for its database"
+          description: The member is read-only until you free space on the file system of its state directory.
+
+      - alert: LxdNodeSlowDisk
+        expr: histogram_quantile(0.9, rate(lxd_node_raft_fsync_duration_seconds_bucket[10m])) > 0.5
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Database writes on {{ $labels.instance }} take {{ $value | humanizeDuration }}
+          description: Limit the I/O of containers that share the disk of the state directory, or move it to a faster disk.
+
+      - alert: LxdNodeEventLoopLag
+        expr: histogram_quantile(0.99, rate(lxd_node_event_loop_lag_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The daemon on {{ $labels.instance }} reacts {{ $value | humanizeDuration }} late
+          description: The host is short of CPU or is swapping. This can cause elections.
+
+      - alert: LxdNodeStoragePoolDown
+        expr: lxd_node_storage_pool_up == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Storage pool {{ $labels.pool }} is unavailable on {{ $labels.instance }}
+          description: The pool is not mounted or does not respond. See the daemon's log.
+
+      - alert: LxdNodeStoragePoolAlmostFull
+        expr: lxd_node_storage_pool_used_bytes / lxd_node_storage_pool_size_bytes > 0.85
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Storage pool {{ $labels.pool }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full
+          description: Delete containers, snapshots, volumes or images, or grow the pool.
+
+  - name: lxd-node-containers
+    rules:
+      - alert: LxdNodeContainerLowOnMemory
+        expr: lxd_memory_MemAvailable_bytes / lxd_memory_MemTotal_bytes < 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Container {{ $labels.name }} has {{ $value | humanizePercentage }} of its memory left
+          description: Raise its limits.memory before the kernel kills its processes.
+
+      - alert: LxdNodeContainerUnreadable
+        expr: lxd_node_instances_unreadable > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} running containers on {{ $labels.instance }} have no metrics"
+          description: The daemon's log has their IDs. The usual cause is a disk device on a file system that hangs.
