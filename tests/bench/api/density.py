@@ -24,8 +24,8 @@ from tests.bench.api.server import (
     seconds_since,
 )
 
-_BRIDGE = {"name": "br0", "type": "bridge", "config": {"ipv4.address": "10.77.0.1/20", "ipv6.address": "none"}}
-_NIC = {"type": "nic", "nictype": "bridged", "parent": "br0", "name": "eth0"}
+BRIDGE = {"name": "br0", "type": "bridge", "config": {"ipv4.address": "10.77.0.1/20", "ipv6.address": "none"}}
+NIC = {"type": "nic", "nictype": "bridged", "parent": "br0", "name": "eth0"}
 
 
 def _host_usage() -> tuple[float, float]:
@@ -44,8 +44,8 @@ async def run(options: argparse.Namespace) -> None:
     server, count = Server(options.program, options.dir / "state"), options.containers
     results, client = Results(server.cpu_seconds), Client(server.endpoint)
     await server.start_and_wait()
-    profile = {"name": "default", "devices": {"root": ROOT_DISK, "eth0": _NIC}}
-    server.preseed({**STORAGE_PRESEED, "networks": [_BRIDGE], "profiles": [profile]})
+    profile = {"name": "default", "devices": {"root": ROOT_DISK, "eth0": NIC}}
+    server.preseed({**STORAGE_PRESEED, "networks": [BRIDGE], "profiles": [profile]})
     image = unified(assemble(find_busybox()))
     fingerprint = image_fingerprint(image)
     await import_image(client, image)
