@@ -247,7 +247,7 @@ async def _log_request(response: Response) -> Response:
         logger.info("request done", **summary)
     else:
         log = logger.warning if status == 500 else logger.info
-        log("request refused", **summary, status=status, why=request.error)
+        log("request refused", **summary, status=status, reason=request.error)
     return response
 
 

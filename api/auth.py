@@ -177,10 +177,10 @@ class Slot:
     @asynccontextmanager
     async def released(self) -> AsyncIterator[None]:
         """Release the concurrency slot for the duration of the block, and reacquire it afterwards."""
-        had = bool(self._held)
+        was_held = bool(self._held)
         self.release()
         yield
-        if had:
+        if was_held:
             await self.acquire()
 
 
@@ -224,8 +224,8 @@ class UntrustedConnections:
 
     def _evict_one(self) -> None:
         """Evict one connection from the address or prefix that has the most, sparing clients with few connections."""
-        [(crowded, _count)] = Counter(self._hosts.values()).most_common(1)
+        [(busiest_host, _count)] = Counter(self._hosts.values()).most_common(1)
         scopes = reversed(self._hosts) if self._are_waiting else iter(self._hosts)
-        chosen = next(scope for scope in scopes if self._hosts[scope] == crowded)
+        chosen = next(scope for scope in scopes if self._hosts[scope] == busiest_host)
         self.untrack(chosen)
         chosen.cancel()

@@ -170,5 +170,5 @@ ADDITIONAL = (
     Extension("metrics_authentication", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
-ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]
+ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]
 """The value of `api_extensions` in GET /1.0."""

@@ -39,9 +39,9 @@ async def apply_filter(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
         Invalid: The filter is malformed.
     """
     matches, matching = parse(text), []
-    for number, (one, data) in enumerate(objects, 1):
+    for number, (obj, data) in enumerate(objects, 1):
         if matches(data):
-            matching.append(one)
+            matching.append(obj)
         if number % _SLICE == 0:
             await trio.lowlevel.checkpoint()
     return matching
@@ -106,7 +106,7 @@ def _find(data: Any, path: str) -> Any:
     """Return the value at a dotted path, or None. Keys may contain dots, so the longest matching key is used."""
     while path:
         names = data if isinstance(data, Mapping) else ()
-        name = max((one for one in names if f"{path}.".startswith(f"{one}.")), key=len, default=None)
+        name = max((item for item in names if f"{path}.".startswith(f"{item}.")), key=len, default=None)
         if name is None:
             return None
         data, path = data[name], path[len(name) + 1 :]

@@ -115,7 +115,7 @@ def render_container(view: View, instance: Expanded, live_state: LiveState) -> C
 
 def render_snapshot(view: View, id: str, snapshot: SnapshotRecord) -> Snapshot:
     """Build the API object of a snapshot of the container `id`."""
-    was = snapshot_db.as_container(view, id, snapshot)
+    as_instance = snapshot_db.as_container(view, id, snapshot)
     return Snapshot(
         architecture=snapshot.architecture,
         config=snapshot.config,
@@ -123,11 +123,11 @@ def render_snapshot(view: View, id: str, snapshot: SnapshotRecord) -> Snapshot:
         devices=snapshot.devices,
         ephemeral=snapshot.ephemeral,
         expires_at=to_datetime(snapshot.expires_at or ZERO_TIME),
-        expanded_config=was.config,
-        expanded_devices=was.devices,
+        expanded_config=as_instance.config,
+        expanded_devices=as_instance.devices,
         last_used_at=to_datetime(snapshot.last_used_at),
-        name=was.name,
-        profiles=was.profiles,
+        name=as_instance.name,
+        profiles=as_instance.profiles,
         stateful=snapshot.stateful,
     )
 

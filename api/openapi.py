@@ -15,16 +15,16 @@ _REFERENCE = "#/components/schemas/{name}"
 
 def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
     """Return the OpenAPI document, with a schema for each request and response type that a route declares."""
-    types = [kind for one in routes for kind in (one.body, one.response) if kind is not None]
+    types = [kind for route in routes for kind in (route.body, route.response) if kind is not None]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
     named = iter(schemas)
     paths: dict[str, Any] = {}
-    for one in routes:
-        body = next(named) if one.body is not None else None
-        response = next(named) if one.response is not None else None
-        methods = METHODS if one.method == ANY else (one.method,)
+    for route in routes:
+        body = next(named) if route.body is not None else None
+        response = next(named) if route.response is not None else None
+        methods = METHODS if route.method == ANY else (route.method,)
         for method in methods:
-            paths.setdefault(_VARIABLE.sub(r"{\1}", one.path), {})[method.lower()] = _operation(one, body, response)
+            paths.setdefault(_VARIABLE.sub(r"{\1}", route.path), {})[method.lower()] = _operation(route, body, response)
     return {
         "openapi": "3.0.3",
         "info": {"title": "lxd-node", "version": version},

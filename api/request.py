@@ -218,7 +218,7 @@ def _zeroed(value: Any, kind: Any) -> Any:
         return {name: _zeroed(item, arguments[1]) for name, item in value.items()}
     if origin is list and isinstance(value, list):
         return [_zeroed(item, arguments[0]) for item in value]
-    option = next((one for one in arguments if one is not type(None)), None)
+    option = next((argument for argument in arguments if argument is not type(None)), None)
     return value if option is None else _zeroed(value, option)
 
 

@@ -64,12 +64,12 @@ async def run(
         DriverError: The command is not installed, failed or timed out.
     """
     environment = os.environ if env is None else env
-    name = name or " ".join(str(word) for word in argv[:4])
+    name = name or " ".join(str(arg) for arg in argv[:4])
     require(argv[0])
     try:
         with trio.fail_after(timeout if timeout is not None else float("inf")):
             done = await trio.run_process(
-                [str(word) for word in argv],
+                [str(arg) for arg in argv],
                 stdin=stdin,
                 **({"capture_stdout": True} if stdout is None else {"stdout": stdout}),
                 capture_stderr=True,
@@ -144,7 +144,7 @@ async def running(
     require(argv[0])
     with StderrCapture() as stderr_capture:
         process = await trio.lowlevel.open_process(
-            [str(word) for word in argv],
+            [str(arg) for arg in argv],
             stdin=subprocess.PIPE if stdin is None else stdin,
             stdout=stderr_capture.descriptor if stdout is None else stdout,
             stderr=stderr_capture.descriptor,
@@ -231,12 +231,12 @@ def _orphans() -> Iterator[Process]:
 
 def _processes_in_groups(groups: Collection[int]) -> list[Process]:
     """Return the processes in the given process groups. Each command has its own group."""
-    found = []
+    matches = []
     for pid in pids():
         with suppress(ProcessLookupError):
             if os.getpgid(pid) in groups and (process := Process.open(pid)) is not None:
-                found.append(process)
-    return found
+                matches.append(process)
+    return matches
 
 
 def _daemon_of(pid: int) -> tuple[int, int] | None:

@@ -41,14 +41,14 @@ _PROC = (
 )
 _EMPTY_PROC = (
     *("--size", "4096", "--tmpfs", "/proc"),
-    *(word for descriptor in range(3, 10) for word in ("--dir", f"/proc/self/fd/{descriptor}")),
+    *(arg for descriptor in range(3, 10) for arg in ("--dir", f"/proc/self/fd/{descriptor}")),
 )
 """A fake /proc. libc implements `lchmod` through these paths, so that call succeeds without effect."""
 _BWRAP = (
     *("bwrap", "--unshare-pid", "--unshare-ipc", "--cap-drop", "ALL"),
-    *(word for right in _CAPABILITIES for word in ("--cap-add", f"CAP_{right}")),
-    *(word for directory in ("/usr/bin", "/usr/lib", "/usr/lib64") for word in ("--ro-bind-try", directory, directory)),
-    *(word for link in ("bin", "lib", "lib64") for word in ("--symlink", f"usr/{link}", f"/{link}")),
+    *(arg for right in _CAPABILITIES for arg in ("--cap-add", f"CAP_{right}")),
+    *(arg for directory in ("/usr/bin", "/usr/lib", "/usr/lib64") for arg in ("--ro-bind-try", directory, directory)),
+    *(arg for link in ("bin", "lib", "lib64") for arg in ("--symlink", f"usr/{link}", f"/{link}")),
 )
 _DENIED = """
     mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare

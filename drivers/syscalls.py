@@ -16,7 +16,7 @@ def number(name: str) -> int:
     Raises:
         OSError: This architecture has no such call.
     """
-    found: int = libseccomp.seccomp_syscall_resolve_name(name.encode())
-    if found < 0:
+    syscall_number: int = libseccomp.seccomp_syscall_resolve_name(name.encode())
+    if syscall_number < 0:
         raise OSError(errno.ENOSYS, f"libseccomp does not know the system call {name} on this architecture")
-    return found
+    return syscall_number

@@ -23,27 +23,27 @@ _RENAME_EXCHANGE = 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def exchange(one: Path, other: Path) -> None:
+def exchange(first: Path, other: Path) -> None:
     """Atomically and durably exchange two paths on one file system, using renameat2(2).
 
     Raises:
         OSError: The paths are unchanged and the caller may delete `other`. Known gap: this does not hold if the
             rollback after a failed sync also fails.
     """
-    swap(one, other)
+    swap(first, other)
     try:
-        sync_directory(one.parent)
+        sync_directory(first.parent)
     except OSError:
-        swap(one, other)
+        swap(first, other)
         raise
 
 
-def swap(one: Path, other: Path) -> None:
+def swap(first: Path, other: Path) -> None:
     """Atomically exchange two paths with renameat2(2), without syncing the directory."""
-    names = os.fsencode(one), os.fsencode(other)
+    names = os.fsencode(first), os.fsencode(other)
     if _libc.renameat2(_AT_FDCWD, names[0], _AT_FDCWD, names[1], _RENAME_EXCHANGE):
         code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), str(one), None, str(other))
+        raise OSError(code, os.strerror(code), str(first), None, str(other))
 
 
 @contextmanager

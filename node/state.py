@@ -164,8 +164,8 @@ class Node:
     def switch_raft_node(self, log: RaftNode, member: int) -> None:
         """Replace this daemon's Raft node and member ID, for example after joining a cluster."""
         self.store.log, self.store.member = log, member
-        found = find_member(self.store.view(), member)
-        self.operations.set_identity(member, found.incarnation if found else 0)
+        record = find_member(self.store.view(), member)
+        self.operations.set_identity(member, record.incarnation if record else 0)
 
     async def delete_records(self, func: Callable[[Tx], None], request: str) -> None:
         """Commit a transaction that deletes the records of an object already removed from this host.

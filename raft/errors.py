@@ -14,10 +14,12 @@ class RaftError(Exception):
 class NotProposed(RaftError):
     """The transaction was not proposed because there is no quorum. `missing` lists the unreachable voters' IDs."""
 
-    def __init__(self, missing: Sequence[int], why: str = "no quorum: a majority of the voters is unreachable") -> None:
+    def __init__(
+        self, missing: Sequence[int], reason: str = "no quorum: a majority of the voters is unreachable"
+    ) -> None:
         self.missing = tuple(missing)
         names = ", ".join(str(member) for member in self.missing)
-        super().__init__(f"{why} (missing members: {names})" if names else why)
+        super().__init__(f"{reason} (missing members: {names})" if names else reason)
 
 
 class DiskFull(RaftError):

@@ -39,7 +39,7 @@ class MembershipGossip:
         self._keys: dict[int, dict[str, int]] = {}  # Member keys, by reporting peer.
         self._reported_removed: frozenset[int] = frozenset()  # Reported as removed by any peer.
         self._elapsed = 0.0  # Seconds since startup.
-        self._startup_wait_over = self._ignores_reports = "starts_hear_the_others" in disabled_checks
+        self._startup_wait_over = self._ignores_reports = "startup_membership_check" in disabled_checks
 
     def update_greeting(self, state: State) -> bool:
         """Rebuild the greeting sent to peers on connect, and return whether it changed.
@@ -70,9 +70,9 @@ class MembershipGossip:
         dismissed, self._to_notify = self._to_notify, set()
         return dismissed
 
-    def on_greeting(self, member: int, greeting: Message) -> None:
+    def on_greeting(self, member: int, hello: Message) -> None:
         """Record a peer's list of removed members and member keys. Older versions send no keys."""
-        self._removed_by_peer[member], self._keys[member] = frozenset(greeting["members"]), greeting.get("keys", {})
+        self._removed_by_peer[member], self._keys[member] = frozenset(hello["members"]), hello.get("keys", {})
         self._reported_removed |= self._removed_by_peer[member]
 
     def is_reported_removed(self, member: int) -> bool:
@@ -82,7 +82,7 @@ class MembershipGossip:
         """
         if member not in self._reported_removed or self._ignores_reports:
             return False
-        return any(member in gone and one in self._journal.members for one, gone in self._removed_by_peer.items())
+        return any(member in peer and number in self._journal.members for number, peer in self._removed_by_peer.items())
 
     def reported_key_owner(self, fingerprint: str) -> int:
         """Return the ID of the member that owns a key fingerprint according to known peers, or 0 if there is none.
@@ -92,12 +92,12 @@ class MembershipGossip:
         """
         if not self._startup_wait_over:  # Other peers may still report the source as removed.
             return 0
-        believed = (
+        member = (
             keys
-            for one, keys in self._keys.items()
-            if one in self._journal.members and not self.is_reported_removed(one)
+            for member, keys in self._keys.items()
+            if member in self._journal.members and not self.is_reported_removed(member)
         )
-        numbers = (keys.get(fingerprint, 0) for keys in believed)
+        numbers = (keys.get(fingerprint, 0) for keys in member)
         return max((number for number in numbers if not self.is_reported_removed(number)), default=0)
 
     def advance(self, seconds: float) -> None:
@@ -128,6 +128,6 @@ class MembershipGossip:
         """
         self._heard_from.add(member)
         members, own = self._journal.members, self._journal.identity.member
-        spoke = sum(voter == own or voter in self._heard_from for voter in members.voters)
+        heard_count = sum(voter == own or voter in self._heard_from for voter in members.voters)
         waits = age < WAIT_FOR_ALL and not members.all - {own} <= self._heard_from
-        return age >= WAIT_FOR_MAJORITY or not members.voters or (spoke >= members.quorum and not waits)
+        return age >= WAIT_FOR_MAJORITY or not members.voters or (heard_count >= members.quorum and not waits)

@@ -66,7 +66,7 @@ class RaftNode:
         self._disk = Directory(directory, sync="sync" not in self.disabled_checks)
         self._workers = ThreadWorker("raft journal"), ThreadWorker("raft snapshot")
         self._clean_shutdown = self._closed = False
-        self._waiters, self._leads = Waiters(), trio.Event()
+        self._waiters, self._became_leader = Waiters(), trio.Event()
         self._dialled: frozenset[int] = frozenset()
         try:
             self._driver = RawNode(
@@ -278,7 +278,7 @@ class RaftNode:
 
         Leadership may be lost again at any time.
         """
-        await self._leads.wait()
+        await self._became_leader.wait()
 
     def caught_up_members(self) -> frozenset[int]:
         """Return the members whose disks keep up with the Raft log, or an empty set if this is not the leader."""
@@ -408,9 +408,9 @@ class RaftNode:
 
     def _is_ready(self) -> bool:
         core, journal = self._driver.core, self._driver.journal
-        alone = journal.members.voters == (self.identity.member,)
+        is_sole_voter = journal.members.voters == (self.identity.member,)
         knows_all = core.has_committed_in_term or self._driver.disk_full
-        return not alone or (knows_all and core.applied == core.commit) or self._driver.halt.is_halted
+        return not is_sole_voter or (knows_all and core.applied == core.commit) or self._driver.halt.is_halted
 
     def _is_removed_member(self, member: int) -> bool:
         return membership.is_removed(self.state, member)
@@ -422,16 +422,16 @@ class RaftNode:
     def _step(self) -> None:
         driver = self._driver
         self._due = driver.step(trio.current_time())
-        news, driver.applied_changes = driver.applied_changes, []
-        for change in news:
+        changes, driver.applied_changes = driver.applied_changes, []
+        for change in changes:
             tables = {table for table, _group, _name in change.keys} if isinstance(change, Change) else set()
             for watch in self._watchers:
                 watch.add(change, tables)
         if driver.halt.superseded:
             self._transport.close()  # Its votes and acknowledgements could keep the old epoch alive.
-        told = self._initial_members if driver.guard.is_resyncing else frozenset[int]()
+        initial_members = self._initial_members if driver.guard.is_resyncing else frozenset[int]()
         wanted = membership.peers_to_connect(
-            driver.journal.members, self.identity.member, told, driver.unreachable_voters
+            driver.journal.members, self.identity.member, initial_members, driver.unreachable_voters
         )
         neighbours = frozenset() if driver.halt.removed or driver.halt.superseded else wanted
         if self._nursery is not None and neighbours != self._dialled:
@@ -442,9 +442,9 @@ class RaftNode:
             self.elections += 1
         self._waiters.wake_ready()
         if driver.core.has_committed_in_term:
-            self._leads.set()
-        elif self._leads.is_set():
-            self._leads = trio.Event()
+            self._became_leader.set()
+        elif self._became_leader.is_set():
+            self._became_leader = trio.Event()
 
     async def _collect(self, worker: ThreadWorker) -> None:
         while True:

@@ -64,7 +64,7 @@ class _ReadOnlyDisk:
         self._path = path
 
     def names(self) -> list[str]:
-        return [found.name for found in self._path.iterdir()]
+        return [path.name for path in self._path.iterdir()]
 
     def size(self, name: str) -> int:
         return (self._path / name).stat().st_size
@@ -93,17 +93,17 @@ def read(directory: Path) -> Contents:
     disk = _ReadOnlyDisk(directory)
     journal, _files = wal.load(disk)
     state = State(index=journal.base)
-    if (found := snapshot_file.load(disk, journal)) is not None:
-        _name, head, state = found
+    if (loaded := snapshot_file.load(disk, journal)) is not None:
+        _name, head, state = loaded
         journal.align(head.index, head.term, head.members)
     known = next((page[-1].index for page in history_files.read_newest_first(disk, lenient=True) if page), 0)
-    after, at, told = max(known, state.index), 0.0, list[HistoryEntry]()
+    after, at, entries = max(known, state.index), 0.0, list[HistoryEntry]()
     for command, applied in _replay(journal, state):
         state, at = applied.state, max(at, applied.at)
         if applied.replaced and state.index > known:
-            told.append(HistoryEntry(state.index, command, applied.replaced))
+            entries.append(HistoryEntry(state.index, command, applied.replaced))
     position = Position(journal.last_term, journal.last)
-    tail = (Chunk(after, state.index, at, tuple(told)),) if state.index > after else ()
+    tail = (Chunk(after, state.index, at, tuple(entries)),) if state.index > after else ()
     return Contents(journal.identity, position, journal.commit, state, disk, tail)
 
 

@@ -62,7 +62,7 @@ class _FrameReader:
     def __init__(self, stream: trio.abc.ReceiveStream, limit: int) -> None:
         self._stream = stream
         self._limit = limit
-        self._at_once = min(limit, 256 * 1024)  # All frames from one read are decoded in one event loop step.
+        self._read_size = min(limit, 256 * 1024)  # All frames from one read are decoded in one event loop step.
         self._data = bytearray()
 
     async def read(
@@ -78,7 +78,7 @@ class _FrameReader:
         while True:
             if idle_scope is not None:
                 idle_scope.deadline = trio.current_time() + IDLE_TIMEOUT
-            received = await self._stream.receive_some(self._at_once)
+            received = await self._stream.receive_some(self._read_size)
             if not received:
                 return []
             if is_removed():
@@ -224,14 +224,14 @@ class Transport:
 
     async def _keep_dialling(self, member: int, scope: trio.CancelScope) -> None:
         assert self._dial is not None
-        pause, patience = REDIAL[0], STARTUP_DIAL_DELAY
+        pause, startup_delay = REDIAL[0], STARTUP_DIAL_DELAY
         with scope:
             while self._dialers.get(member) is scope:
                 if member in self._links:
                     await self._disconnected[member].wait()
                     pause = REDIAL[0]
-                await trio.sleep(pause if self._identity.member < member else max(pause, patience))
-                patience = PASSIVE_DIAL_DELAY
+                await trio.sleep(pause if self._identity.member < member else max(pause, startup_delay))
+                startup_delay = PASSIVE_DIAL_DELAY
                 if member in self._links or self._dialers.get(member) is not scope:
                     continue
                 try:
@@ -295,8 +295,10 @@ class Transport:
         wanted = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": member}
         for key, value in wanted.items():
             if theirs.get(key) != value:
-                said = str(theirs.get(key))[:100]
-                raise HandshakeRejected(f"the peer sent {key} {said}, but {value} was expected from member {member}")
+                peer_value = str(theirs.get(key))[:100]
+                raise HandshakeRejected(
+                    f"the peer sent {key} {peer_value}, but {value} was expected from member {member}"
+                )
         # The peer will disconnect, so do not let it replace the current connection.
         if theirs.get("to", own.member) != own.member:
             raise HandshakeRejected(f"the peer expected this server to be member {theirs['to']!s:.100}")

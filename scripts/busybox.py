@@ -218,10 +218,10 @@ def find_busybox() -> Path:
     Raises:
         NoBusybox: Neither exists.
     """
-    found = os.environ.get("BUSYBOX") or shutil.which("busybox")
-    if found is None:
+    result = os.environ.get("BUSYBOX") or shutil.which("busybox")
+    if result is None:
         raise NoBusybox("busybox was not found: install busybox-static")
-    return Path(found)
+    return Path(result)
 
 
 def main() -> None:

@@ -27,8 +27,8 @@ def encode(samples: Mapping[Stack, Iterable[int]], types: Iterable[tuple[str, st
 
     parts = [_message(1, _number(1, number(what)) + _number(2, number(unit))) for what, unit in types]
     for stack, values in samples.items():
-        places = b"".join(_varint(locate(frame)) for frame in stack)
-        parts.append(_message(2, _message(1, places) + _message(2, b"".join(map(_varint, values)))))
+        location_ids = b"".join(_varint(locate(frame)) for frame in stack)
+        parts.append(_message(2, _message(1, location_ids) + _message(2, b"".join(map(_varint, values)))))
     for (function, file, line), id in locations.items():
         where = _number(1, functions[function, file]) + _number(2, line)
         parts.append(_message(4, _number(1, id) + _message(4, where)))

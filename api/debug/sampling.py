@@ -92,8 +92,8 @@ def _start_tracing() -> None:
 def _live_allocations() -> Profile:
     totals: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
     for trace in tracemalloc.take_snapshot().traces:
-        places = ((frame.filename, frame.lineno) for frame in reversed(trace.traceback))
-        entry = totals[tuple((f"{file.rpartition('/')[2]}:{line}", file, line) for file, line in places)]
+        frames = ((frame.filename, frame.lineno) for frame in reversed(trace.traceback))
+        entry = totals[tuple((f"{file.rpartition('/')[2]}:{line}", file, line) for file, line in frames)]
         entry[0] += 1
         entry[1] += trace.size
     return _counted(totals)

@@ -60,7 +60,7 @@ async def change_cluster(request: ApiRequest) -> Response:
         return empty()
     if not body.cluster_address:
         return operation(cluster.bootstrap(body.server_name, requestor))
-    config = tuple((one.entity, one.name, one.key, one.value) for one in body.member_config)
+    config = tuple((entry.entity, entry.name, entry.key, entry.value) for entry in body.member_config)
     wanted = JoinRequest(
         name=body.server_name,
         address=body.server_address,
@@ -122,11 +122,11 @@ async def remove_member(request: ApiRequest) -> Response:
         name, force, request.caller.author
     ):
         return empty()
-    leaving = member_db.get_by_name(request.node.store.view(), name)
+    departing = member_db.get_by_name(request.node.store.view(), name)
     others = request.node.members.reachable() - {request.node.member}
-    if leaving.number == request.node.member and others:
+    if departing.number == request.node.member and others:
         return forward(request, min(others))
-    await removals.remove(leaving.name, force, request.caller.author)
+    await removals.remove(departing.name, force, request.caller.author)
     return empty()
 
 

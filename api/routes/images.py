@@ -231,9 +231,9 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
     async def run(operation: Operation) -> None:
         _check_source(source)
         async with request.services.images.incoming() as incoming:
-            asked = PublishSource(source.name, body.properties or None, body.compression_algorithm)
+            requested = PublishSource(source.name, body.properties or None, body.compression_algorithm)
             fingerprint, size = await publish(
-                request.node, request.services.storage, request.services.images, asked, wanted, incoming, requestor
+                request.node, request.services.storage, request.services.images, requested, wanted, incoming, requestor
             )
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
@@ -314,10 +314,10 @@ async def push_image(request: ApiRequest) -> Response:
         if (holder := request.services.images.best_source(fingerprint)) is not None:
             return forward(request, holder)
         raise NodeError("image not available on any online node")
-    body, way = await request.json(ImageExportPost), request.services.downloads.connection_options
+    body, options = await request.json(ImageExportPost), request.services.downloads.connection_options
 
     async def run(_operation: Operation) -> None:
-        await pushes.send(fingerprint, files, body.target, body.secret, way(body.certificate))
+        await pushes.send(fingerprint, files, body.target, body.secret, options(body.certificate))
 
     resources, requestor = {"images": [_url(fingerprint)]}, request.caller.author
     return operation(

@@ -187,8 +187,8 @@ async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
         "container_only": source.container_only or source.instance_only,
     }
     headers = {key.decode(): value.decode() for key, value in identity_headers(request.caller)}
-    answer = await request.node.peers.request(member.number, "POST", path, body, headers)
-    sending = answer.metadata()
+    response = await request.node.peers.request(member.number, "POST", path, body, headers)
+    sending = response.metadata()
     connect = partial(request.node.peers.connect, member.number)
     return partial(connect_member_operation, connect, sending["id"], sending["metadata"])
 

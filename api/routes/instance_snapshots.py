@@ -52,8 +52,8 @@ async def create_snapshot(request: ApiRequest) -> Response:
 
     async def create(operation: Operation) -> None:
         name = await parts.containers.snapshots.create(container.id, body.name, body.stateful, requestor, expires_at)
-        made = f"{INSTANCES}/{quote(container.name)}/snapshots/{quote(name, safe='')}"
-        operation.update(resources={**(operation.resources or {}), "instances_snapshots": [made]})
+        url = f"{INSTANCES}/{quote(container.name)}/snapshots/{quote(name, safe='')}"
+        operation.update(resources={**(operation.resources or {}), "instances_snapshots": [url]})
 
     return start_operation(request, "Snapshotting container", container.name, create, deferred_cancel=not body.stateful)
 

@@ -60,7 +60,7 @@ async def list_containers(request: ApiRequest) -> Response:
     text = request.query.get("filter", "")
     if text:
         entries = await apply_filter(
-            text, ((one, render_container(view, expand(view, one[1]), live_state)) for one in entries)
+            text, ((entry, render_container(view, expand(view, entry[1]), live_state)) for entry in entries)
         )
     if not request.recursion:
         return sync([f"{request.instances_url}/{quote(name)}" for name, _ in entries])
@@ -92,9 +92,9 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
     )
 
     def more(id: str) -> dict[str, Any]:
-        snapshots = [render_snapshot(view, id, one) for _, one in snapshot_db.list_snapshots(view, id)]
+        snapshots = [render_snapshot(view, id, snapshot) for _, snapshot in snapshot_db.list_snapshots(view, id)]
         name = expand(view, id).name
-        backups = [render_backup(name, one) for _, one in backup_db.list_backups(view, id)]
+        backups = [render_backup(name, backup) for _, backup in backup_db.list_backups(view, id)]
         return {"state": member_states.get(members[id], {}).get(id), "snapshots": snapshots, "backups": backups}
 
     return await _rendered.render_all(view, ids, _live_state(request, member_states), more)
@@ -276,7 +276,7 @@ def _change_pool(request: ApiRequest, container: Expanded, body: ContainerPost) 
         raise Invalid("Cannot move a container to another member and another pool at once: do one after the other")
     _check_movable(request.node.store.view(), container, name := body.name or container.name)
     pool = request.node.store.view().get_by_name(POOLS, body.pool)[1].name
-    own, requestor, alone = (
+    own, requestor, instance_only = (
         request.services.containers,
         request.caller.author,
         body.container_only or body.instance_only,
@@ -284,7 +284,7 @@ def _change_pool(request: ApiRequest, container: Expanded, body: ContainerPost) 
 
     async def move(operation: Operation) -> None:
         if pool != container.container.pool:
-            await own.moves.change_pool(container.id, pool, operation.id, requestor, container_only=alone)
+            await own.moves.change_pool(container.id, pool, operation.id, requestor, container_only=instance_only)
         point_of_no_return()
         if name != container.name:
             await own.lifecycle.rename(container.id, name, requestor)
@@ -458,7 +458,7 @@ def start_operation(
     deferred_cancel: bool = False,
 ) -> Response:
     """Start an operation on the container `name` (and any in `more`), and return its 202 response."""
-    resources = {"containers": [container_url(name), *(container_url(one) for one in more)]}
+    resources = {"containers": [container_url(name), *(container_url(extra) for extra in more)]}
     return operation(
         request.node.operations.create(
             kind="task",

@@ -42,13 +42,13 @@ async def list_networks(request: ApiRequest) -> Response:
     view = await request.view()
     managed = {record.name: record for _id, record in view.all(NETWORKS) if record.phase != "deleting"}
     host_interfaces = await request.services.networks.interfaces.read()
-    others = {one.name: one for one in host_interfaces if one.name not in managed}
+    others = {interface.name: interface for interface in host_interfaces if interface.name not in managed}
     if not request.recursion:
         return sync([_url(name) for name in [*sorted(managed), *others]])
     used = await used_by.by_network(view)
     return sync(
         [_managed(request, view, managed[name], None, used.get(name, [])) for name in sorted(managed)]
-        + [_unmanaged(one, used.get(one.name, [])) for one in others.values()]
+        + [_unmanaged(other, used.get(other.name, [])) for other in others.values()]
     )
 
 
@@ -130,7 +130,9 @@ async def show_state(request: ApiRequest) -> Response:
         return forward(request, target)
     name = request.arguments["name"]
     interface = await _interface(name, f"Interface '{name}' not found")
-    addresses = [Address(one.family, one.address, one.netmask, one.scope) for one in interface.addresses]
+    addresses = [
+        Address(address.family, address.address, address.netmask, address.scope) for address in interface.addresses
+    ]
     counters = Counters(
         interface.bytes_received, interface.bytes_sent, interface.packets_received, interface.packets_sent
     )
@@ -159,8 +161,8 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
             body.config or {}
         )
 
-    asked = wanted(view, record)
-    chosen = dict((await request.services.networks.fill_defaults(asked, is_new=False)).items() - asked.items())
+    requested = wanted(view, record)
+    chosen = dict((await request.services.networks.fill_defaults(requested, is_new=False)).items() - requested.items())
 
     def change(tx: Tx) -> bool:
         old = tx.get(NETWORKS, id) or record

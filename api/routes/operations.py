@@ -24,13 +24,13 @@ _ROLLBACK_WAIT = 10.0
 @blueprint.api_route("GET", "/1.0/operations")
 async def list_operations(request: ApiRequest) -> Response:
     """List the operations of all reachable members, grouped by status, as URLs or, with `recursion`, as objects."""
-    rendered = [one.render() for one in request.node.operations.all()]
+    rendered = [operation.render() for operation in request.node.operations.all()]
     if request.caller.member is None:
         rendered += await request.services.feeds.operations()
     by_status: dict[str, list[Any]] = {}
-    for one in rendered:
-        item = one if request.recursion else f"/1.0/operations/{one['id']}"
-        by_status.setdefault(one["status"].lower(), []).append(item)
+    for operation in rendered:
+        item = operation if request.recursion else f"/1.0/operations/{operation['id']}"
+        by_status.setdefault(operation["status"].lower(), []).append(item)
     return sync(by_status)
 
 
@@ -60,8 +60,8 @@ def _has_secret(request: ApiRequest) -> bool:
     This lets an untrusted server wait for the import of an image that it pushed. Only this member's operations are
     checked.
     """
-    matching = [one for one in request.node.operations.all() if one.id == request.arguments["id"]]
-    return any(one.has_secret(request.query.get("secret", "")) for one in matching)
+    matching = [operation for operation in request.node.operations.all() if operation.id == request.arguments["id"]]
+    return any(operation.has_secret(request.query.get("secret", "")) for operation in matching)
 
 
 @blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret)

@@ -80,8 +80,15 @@ async def show_resources(request: ApiRequest) -> Response:
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
     chips = [
-        Socket(one.cores, one.threads, one.frequency, one.turbo, name=one.vendor, vendor=one.model)
-        for one in hardware.sockets()
+        Socket(
+            cpu_socket.cores,
+            cpu_socket.threads,
+            cpu_socket.frequency,
+            cpu_socket.turbo,
+            name=cpu_socket.vendor,
+            vendor=cpu_socket.model,
+        )
+        for cpu_socket in hardware.sockets()
     ]
     cpu = Processors(chips, total=sum(chip.threads for chip in chips))
     return sync(ServerResources(cpu, Memory(*hardware.memory_usage()), Resources(Space(0), Inodes(0, 0))))

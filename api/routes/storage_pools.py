@@ -172,12 +172,15 @@ def _used_by(view: View, id: str, record: Record, target: int | None) -> list[st
 
     If `target` is a member ID, only that member's volumes are included.
     """
-    volumes = [*volumes_db.root_volumes(view, record.name), *(one for _id, one in volumes_db.all_volumes(view, id))]
-    there = [one for one in volumes if target in (None, one.member)]
-    custom = sorted({one.name for one in there if one.kind == "custom"})
-    others = (one for one in there if one.kind != "custom")
+    volumes = [
+        *volumes_db.root_volumes(view, record.name),
+        *(volume for _id, volume in volumes_db.all_volumes(view, id)),
+    ]
+    existing = [volume for volume in volumes if target in (None, volume.member)]
+    custom = sorted({volume.name for volume in existing if volume.kind == "custom"})
+    others = (volume for volume in existing if volume.kind != "custom")
     return [
-        *sorted({url for one in others for url in volumes_db.used_by(view, record.name, one)}),
+        *sorted({url for other in others for url in volumes_db.used_by(view, record.name, other)}),
         *(f"{_url(record.name)}/volumes/custom/{quote(name, safe='')}" for name in custom),
         *(f"/1.0/profiles/{quote(name, safe='')}" for name in pools_db.profiles_using(view, record.name)),
     ]

@@ -32,7 +32,7 @@ _EXTENSION = "storage_api_volume_snapshots"
 async def list_volume_snapshots(request: ApiRequest) -> Response:
     """List a volume's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    snapshots = {f"{request.arguments['name']}/{one.name}": one for one in _all(request, view)}
+    snapshots = {f"{request.arguments['name']}/{snapshot.name}": snapshot for snapshot in _all(request, view)}
     if request.recursion:
         content_type = find(request, view).content_type
         return sync([_render(name, snapshot, content_type) for name, snapshot in snapshots.items()])
@@ -147,13 +147,13 @@ def _all(request: ApiRequest, view: View) -> list[Record]:
         return list(snapshots_db.list_snapshots(view, locate(request, view)[1]).values())
     return [
         Record(
-            name=one.name,
-            description=one.volume_description,
-            config=one.volume or {},
-            created_at=one.created_at,
-            expires_at=one.expires_at,
+            name=snapshot.name,
+            description=snapshot.volume_description,
+            config=snapshot.volume or {},
+            created_at=snapshot.created_at,
+            expires_at=snapshot.expires_at,
         )
-        for _id, one in container_db.list_snapshots(view, view.get_by_name(CONTAINERS, volume.name)[0])
+        for _id, snapshot in container_db.list_snapshots(view, view.get_by_name(CONTAINERS, volume.name)[0])
     ]
 
 

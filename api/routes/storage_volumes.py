@@ -85,9 +85,9 @@ def _new_record(body: VolumesPost, member: int) -> Record:
     )
 
 
-def _copy(request: ApiRequest, asked: VolumeSource, target: CopyTarget) -> Operation:
+def _copy(request: ApiRequest, requested: VolumeSource, target: CopyTarget) -> Operation:
     copies, requestor = request.services.storage.copies, request.caller.author
-    source = copies.source(asked.pool or target.pool, asked.name, asked.volume_only)
+    source = copies.source(requested.pool or target.pool, requested.name, requested.volume_only)
 
     async def run(_operation: Operation) -> None:
         await copies.copy(source, target)

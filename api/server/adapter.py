@@ -211,7 +211,7 @@ class _WebsocketProtocol(H11Protocol):
             await super()._handle_events()
         except wsproto.utilities.RemoteProtocolError as error:
             address = self._client.peer.address
-            logger.info("client sent an invalid websocket message", address=address, why=str(error))
+            logger.info("client sent an invalid websocket message", address=address, reason=str(error))
             self._client.end()
         # hypercorn has rejected the message but would buffer all further data.
         if stream.buffer.length > _MESSAGE_LIMIT:

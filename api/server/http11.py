@@ -61,7 +61,7 @@ class Protocol:
         self._client = connection
         self._app = app
         self._pending_head = b""
-        self._ahead: Any = None  # Look-ahead event after the last body message.
+        self._lookahead: Any = None  # Look-ahead event after the last body message.
         self._bodiless = False
         self._h11 = h11_limits.Connection(h11.SERVER, HEAD_LIMIT)
 
@@ -175,9 +175,9 @@ class Protocol:
         After the end of the body, it waits for the client to disconnect, as ASGI requires.
         """
         while True:
-            if self._ahead is not None:
+            if self._lookahead is not None:
                 await trio.lowlevel.checkpoint()
-            event, self._ahead = self._ahead or self._next_event(), None
+            event, self._lookahead = self._lookahead or self._next_event(), None
             if event is h11.NEED_DATA:
                 if self._h11.they_are_waiting_for_100_continue:
                     await self._client.write(
@@ -204,7 +204,7 @@ class Protocol:
         parts = [first.data]
         while isinstance(event := self._next_event(), h11.Data) and len(parts) < _MAX_MERGED_CHUNKS:
             parts.append(event.data)
-        self._ahead = event
+        self._lookahead = event
         return b"".join(parts)
 
     def _next_event(self) -> Any:
@@ -250,7 +250,7 @@ class Protocol:
         try:
             if await self._drain(left):
                 self._h11.start_next_cycle()
-                self._ahead = None
+                self._lookahead = None
                 self._client.end_request()
                 return
         except (h11.ProtocolError, Invalid):

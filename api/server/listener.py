@@ -239,7 +239,7 @@ def bind_unix(path: Path, group: int | None = None) -> socket.socket:
     if path.exists() and stat.S_ISSOCK(path.stat().st_mode):
         if _is_alive(path):
             raise NodeError("LXD is already running")
-        if "dead_sockets_are_replaced" not in RaftNode.disabled_checks:
+        if "replace_stale_socket" not in RaftNode.disabled_checks:
             path.unlink()
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     # Create the file with no permissions, so that nobody can connect between bind and chmod.

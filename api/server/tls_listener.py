@@ -111,10 +111,10 @@ class TlsListener:
 
         `own` is presented to members that request this member's own certificate by SNI, and `pair` to everyone else.
         """
-        asked = make_context(own, self._authority)
+        item = make_context(own, self._authority)
         self._context = make_context(pair, self._authority)
         self._context.set_tlsext_servername_callback(
-            lambda connection: connection.set_context(asked) if connection.get_servername() == _OWN_NAME else None
+            lambda connection: connection.set_context(item) if connection.get_servername() == _OWN_NAME else None
         )
 
     async def run(

@@ -30,7 +30,7 @@ class MessageSplitter:
         self._connection = connection
         self._scope = scope
         self._length = 0
-        self._is_cut = False
+        self._is_split = False
 
     @property
     def state(self) -> ConnectionState:
@@ -47,12 +47,12 @@ class MessageSplitter:
     def _cut(self, event: Message[Any]) -> Event | None:
         self._length += len(event.data)
         if event.message_finished:
-            is_over = self._is_cut and not self._length  # An empty message would signal end of stream.
-            self._length, self._is_cut = 0, False
+            is_over = self._is_split and not self._length  # An empty message would signal end of stream.
+            self._length, self._is_split = 0, False
             return None if is_over else event
         if self._length < SPLIT_SIZE:
             return event
-        self._length, self._is_cut = 0, True
+        self._length, self._is_split = 0, True
         return replace(event, message_finished=True)
 
 

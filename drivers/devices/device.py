@@ -80,7 +80,7 @@ def no_watched_paths(device: Device, pools: Path) -> list[Path]:
     return []
 
 
-async def no_live_settings(plug: DeviceContext, parts: list[Part], fresh: bool) -> None:
+async def no_live_settings(context: DeviceContext, parts: list[Part], fresh: bool) -> None:
     """Do nothing. Default for device types without live-updatable settings."""
 
 

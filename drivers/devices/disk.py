@@ -62,46 +62,46 @@ def _check_volume(source: str) -> None:
         raise ValueError(f'Unknown storage type prefix "{prefix}" found.')
 
 
-def _start(plug: DeviceContext) -> list[Part]:
+def _start(context: DeviceContext) -> list[Part]:
     """Return the bind mount for a host path or volume. The root disk needs no mount."""
-    disk = plug.entry
+    disk = context.entry
     if is_root(disk):
         return []
-    source = plug.path or Path(disk["source"])
-    if not source_path.exists(source, plug.pools):
+    source = context.path or Path(disk["source"])
+    if not source_path.exists(source, context.pools):
         if is_true(disk.get("optional")) or is_false(disk.get("required")):
             return []
-        raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")
+        raise DriverError(f"Missing source '{disk['source']}' for disk '{context.name}'")
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
-    nodes, source = cgroup_rules(_walk_dev(source)), _prepare_source(plug, source, recursive, read_only)
+    nodes, source = cgroup_rules(_walk_dev(source)), _prepare_source(context, source, recursive, read_only)
     if recursive and not source.is_dir():
         raise DriverError(_RECURSIVE)
     options = (
         "rbind" if recursive else "bind",
         *(["ro"] if read_only else []),
         disk.get("propagation") or ("rprivate" if recursive else "private"),
-        *(["idmap=container"] if plug.shifted and plug.path else []),
+        *(["idmap=container"] if context.shifted and context.path else []),
     )
     return [*nodes, Mount(source, disk["path"], options)]
 
 
-def _prepare_source(plug: DeviceContext, source: Path, recursive: bool, read_only: bool) -> Path:
+def _prepare_source(context: DeviceContext, source: Path, recursive: bool, read_only: bool) -> Path:
     """Return the path from which liblxc should mount a disk's source.
 
     The source is first mounted on the host if the container's root user could not mount it, or not safely.
     """
-    kept = plug.state_path("disk", "mnt")
-    if not plug.path and (way := source_path.split_pool_path(source, plug.pools)):
-        with source_path.open_in_pool(*way) as found:
+    kept = context.state_path("disk", "mnt")
+    if not context.path and (pool_path := source_path.split_pool_path(source, context.pools)):
+        with source_path.open_in_pool(*pool_path) as path_fd:
             # Setuid files created by container root are owned by host root in the pool.
-            pinned, is_privileged = Path(f"/proc/self/fd/{found}"), not plug.idmap
+            pinned, is_privileged = Path(f"/proc/self/fd/{path_fd}"), not context.idmap
             mounts.bind_on_host(pinned, kept, recursive, read_only, suid=is_privileged, dev=is_privileged)
     elif source.is_block_device():
-        _mount_block(plug, source, kept)
-    elif _exposes_other_subvolumes(plug):
+        _mount_block(context, source, kept)
+    elif _exposes_other_subvolumes(context):
         idmap.mount(source, kept, idmap.IDENTITY, read_only)
-    elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _has_private_parent(source)):
-        mounts.bind_on_host(source, kept, recursive, read_only, dev=not plug.path)
+    elif context.idmap and (read_only or (source.is_dir() and not recursive) or _has_private_parent(source)):
+        mounts.bind_on_host(source, kept, recursive, read_only, dev=not context.path)
     else:
         return source
     return kept
@@ -115,14 +115,14 @@ def _has_private_parent(source: Path) -> bool:
     return any(not parent.stat().st_mode & stat.S_IXOTH for parent in source.resolve().parents)
 
 
-def _exposes_other_subvolumes(plug: DeviceContext) -> bool:
+def _exposes_other_subvolumes(context: DeviceContext) -> bool:
     """Return whether a plain mount of a btrfs volume would let the container delete other volumes' subvolumes.
 
     A pool with `user_subvol_rm_allowed` permits deletion by subvolume ID, except through an ID-mapped mount.
     """
-    if not plug.idmap or plug.path is None or plug.shifted:
+    if not context.idmap or context.path is None or context.shifted:
         return False
-    return is_in_btrfs(plug.path) and idmap.supports_idmapped_mount(plug.path)
+    return is_in_btrfs(context.path) and idmap.supports_idmapped_mount(context.path)
 
 
 def _walk_dev(source: Path) -> Iterator[Path]:
@@ -138,13 +138,13 @@ def _walk_dev(source: Path) -> Iterator[Path]:
             yield from _walk_dev(name)
 
 
-def _mount_block(plug: DeviceContext, source: Path, directory: Path) -> None:
+def _mount_block(context: DeviceContext, source: Path, directory: Path) -> None:
     """Mount a block device, detecting its file system type automatically."""
     directory.mkdir(exist_ok=True)
-    options = ["-o", "ro"] if is_true(plug.entry.get("readonly")) else []
+    options = ["-o", "ro"] if is_true(context.entry.get("readonly")) else []
     done = subprocess.run(["mount", *options, source, directory], capture_output=True, text=True)
     if done.returncode:
-        raise DriverError(f"Failed to mount source '{source}' of disk '{plug.name}': {done.stderr.strip()}")
+        raise DriverError(f"Failed to mount source '{source}' of disk '{context.name}': {done.stderr.strip()}")
 
 
 def rate(value: str) -> None:

@@ -46,20 +46,24 @@ def _check(device: Device) -> None:
         raise ValueError("Cannot use pci, productid or vendorid when id is set")
 
 
-def _start(plug: DeviceContext) -> list[Part]:
-    cards = [card for card in _list_gpus() if card.matches(plug.entry)]
+def _start(context: DeviceContext) -> list[Part]:
+    cards = [card for card in _list_gpus() if card.matches(context.entry)]
     if not cards:
         raise DriverError("Failed to detect requested GPU device")
     nodes = [node for card in cards for node in card.nodes]
     nvidia = [card for card in cards if card.vendor == _NVIDIA]
     nodes += [_nvidia_node(card) for card in nvidia]
     shared = sorted(node for node in _DEV.glob("nvidia*") if _nvidia_number(node) is None and not node.is_dir())
-    parts = [part for node in nodes for part in pass_host_device(plug, node)]
+    parts = [part for node in nodes for part in pass_host_device(context, node)]
     if not nvidia:
         return parts
     return [
         *parts,
-        *(cgroup_rules(shared) if plug.nvidia else (part for node in shared for part in pass_host_device(plug, node))),
+        *(
+            cgroup_rules(shared)
+            if context.nvidia
+            else (part for node in shared for part in pass_host_device(context, node))
+        ),
     ]
 
 
@@ -81,10 +85,10 @@ def _nvidia_node(card: _Gpu) -> Path:
         minor = re.search(r"^Device Minor:\s*(\d+)", information.read_text(), re.MULTILINE)
         if minor is not None:
             return _DEV / f"nvidia{minor[1]}"
-    found = [node for node in _DEV.glob("nvidia*") if _nvidia_number(node) is not None]
-    if len(found) != 1:
+    nodes = [node for node in _DEV.glob("nvidia*") if _nvidia_number(node) is not None]
+    if len(nodes) != 1:
         raise DriverError('Failed to detect correct "/dev/nvidia" path')
-    return found[0]
+    return nodes[0]
 
 
 def _nvidia_number(node: Path) -> str | None:

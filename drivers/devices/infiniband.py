@@ -29,23 +29,23 @@ def _check(device: Device) -> None:
         raise ValueError("Invalid value, must be either 8 or 20 bytes of hex separated by colons")
 
 
-def _start(plug: DeviceContext) -> list[Part]:
+def _start(context: DeviceContext) -> list[Part]:
     """Allocate the InfiniBand interface, set its address, and return it with its device nodes."""
-    parent = plug.entry["parent"]
+    parent = context.entry["parent"]
     if not hotplug.exists(parent):
-        raise DriverError(f"Missing parent '{parent}' for nic '{plug.name}'")
+        raise DriverError(f"Missing parent '{parent}' for nic '{context.name}'")
     if not (_INTERFACES / parent / "device/infiniband").exists():
         raise DriverError(f'Specified infiniband device "{parent}" not found')
-    if plug.entry["nictype"] == "sriov":
-        _function, interface = sriov.allocate_vf(plug, parent, may_enable=False)
+    if context.entry["nictype"] == "sriov":
+        _function, interface = sriov.allocate_vf(context, parent, may_enable=False)
     else:
         interface = parent
-        sriov.save_interface(plug, interface)
-    if hwaddr := plug.entry.get("hwaddr"):
+        sriov.save_interface(context, interface)
+    if hwaddr := context.entry.get("hwaddr"):
         sriov.set_hwaddr(interface, expand_hwaddr(hwaddr, netlink.host_interfaces()[interface].hwaddr))
-    name, mtu = plug.entry.get("name") or plug.volatile["name"], plug.entry.get("mtu", "")
-    nic = hotplug.save_physical(plug, Nic(name, "", interface, "", mtu, "phys"), is_card=True)
-    return [nic, *(part for node in find_nodes(_INTERFACES / interface) for part in pass_host_device(plug, node))]
+    name, mtu = context.entry.get("name") or context.volatile["name"], context.entry.get("mtu", "")
+    nic = hotplug.save_physical(context, Nic(name, "", interface, "", mtu, "phys"), is_card=True)
+    return [nic, *(part for node in find_nodes(_INTERFACES / interface) for part in pass_host_device(context, node))]
 
 
 def expand_hwaddr(hwaddr: str, present: str) -> str:

@@ -14,7 +14,7 @@ from lxdnode.drivers.devices.proxy.device import PROXY, nat_target
 from lxdnode.drivers.devices.unix import UNIX_BLOCK, UNIX_CHAR
 from lxdnode.drivers.devices.usb import USB
 
-NONE = DeviceType("none", (), no_validation, lambda plug: [])
+NONE = DeviceType("none", (), no_validation, lambda context: [])
 """The `none` device type, which masks a profile's device of the same name."""
 DEVICE_TYPES: dict[str, DeviceType] = {
     kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, USB, GPU, INFINIBAND, PROXY)

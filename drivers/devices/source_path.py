@@ -27,8 +27,8 @@ class HostRoot(Root):
     @contextmanager
     def open_path(self, path: str) -> Iterator[int]:
         pool_path = split_pool_path(Path("/", path), self._pools)
-        with open_in_pool(*pool_path) if pool_path else super().open_path(path) as found:
-            yield found
+        with open_in_pool(*pool_path) if pool_path else super().open_path(path) as path_fd:
+            yield path_fd
 
 
 def split_pool_path(source: Path, pools: Path | None) -> tuple[Path, list[str]] | None:
@@ -56,8 +56,8 @@ def split_pool_path(source: Path, pools: Path | None) -> tuple[Path, list[str]] 
 
 
 def _identity(path: Path) -> tuple[int, int]:
-    found = path.stat()
-    return found.st_dev, found.st_ino
+    stat_result = path.stat()
+    return stat_result.st_dev, stat_result.st_ino
 
 
 def exists(source: Path, pools: Path | None) -> bool:
@@ -93,14 +93,14 @@ def open_in_pool(pool: Path, names: list[str]) -> Iterator[int]:
         OSError: A component is a symlink, which could point anywhere on the host.
     """
     with ExitStack() as opened:
-        found = os.open(pool, os.O_PATH | os.O_CLOEXEC)
-        opened.callback(os.close, found)
+        path_fd = os.open(pool, os.O_PATH | os.O_CLOEXEC)
+        opened.callback(os.close, path_fd)
         for count, name in enumerate(names, 1):
-            found = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=found)
-            opened.callback(os.close, found)
-            if stat.S_ISLNK(os.fstat(found).st_mode):
+            path_fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=path_fd)
+            opened.callback(os.close, path_fd)
+            if stat.S_ISLNK(os.fstat(path_fd).st_mode):
                 link = pool.joinpath(*names[:count])
                 raise OSError(
                     errno.ELOOP, f"{link} is a symlink inside a storage pool, which device sources must not contain"
                 )
-        yield found
+        yield path_fd

@@ -48,11 +48,11 @@ def is_source_gone(part: Part) -> bool:
     if not isinstance(part, Access) or not part.source:
         return False
     try:
-        found = Path(part.source).stat()
+        stat_result = Path(part.source).stat()
     except OSError:
         return True
-    letter = next((letter for kind, letter, _ in _KINDS.values() if kind == stat.S_IFMT(found.st_mode)), "")
-    return (part.rule, part.inode) != (_rule(letter, found.st_rdev), found.st_ino)
+    letter = next((letter for kind, letter, _ in _KINDS.values() if kind == stat.S_IFMT(stat_result.st_mode)), "")
+    return (part.rule, part.inode) != (_rule(letter, stat_result.st_rdev), stat_result.st_ino)
 
 
 def _rule(letter: str, numbers: int) -> str:
@@ -90,7 +90,7 @@ def _check_on_host(device: Device, pools: Path | None) -> None:
             raise ValueError(f"Path specified for {device['type']} device is a {type_name} device.")
 
 
-def pass_host_device(plug: DeviceContext, node: Path, *, hotplug: bool = False) -> list[Part]:
+def pass_host_device(context: DeviceContext, node: Path, *, hotplug: bool = False) -> list[Part]:
     """Pass a host character device to the container at the same path.
 
     Owner and mode come from the device configuration. The mode defaults to that of the host's node.
@@ -98,30 +98,30 @@ def pass_host_device(plug: DeviceContext, node: Path, *, hotplug: bool = False) 
     Raises:
         DriverError: The node does not exist.
     """
-    given = {key: plug.entry[key] for key in ("uid", "gid", "mode") if plug.entry.get(key)}
+    given = {key: context.entry[key] for key in ("uid", "gid", "mode") if context.entry.get(key)}
     given["required"] = "false" if hotplug else "true"
     try:
         mode = f"{node.stat().st_mode & 0o777:04o}"
     except OSError:
-        raise DriverError(f"Missing source '{node}' for device '{plug.name}'") from None
-    return start(replace(plug, entry={"type": "unix-char", "path": str(node), "mode": mode, **given}))
+        raise DriverError(f"Missing source '{node}' for device '{context.name}'") from None
+    return start(replace(context, entry={"type": "unix-char", "path": str(node), "mode": mode, **given}))
 
 
-def start(plug: DeviceContext) -> list[Part]:
+def start(context: DeviceContext) -> list[Part]:
     """Create a device node on the host, and return its cgroup rule and bind mount.
 
     The device numbers come from the configuration or the source node. A matching existing node is reused, because it
     may be mounted.
     """
-    device = plug.entry
+    device = context.entry
     kind, letter, type_name = _KINDS[device["type"]]
     path = device.get("path") or device["source"]
-    major, minor, inode = _numbers(plug, kind, type_name)
-    node = plug.state_path("unix")
+    major, minor, inode = _numbers(context, kind, type_name)
+    node = context.state_path("unix")
     if not _is_node(node, kind, os.makedev(major, minor)):
         node.unlink(missing_ok=True)
         os.mknod(node, kind, os.makedev(major, minor))
-    os.chown(node, *to_host(plug.idmap, _integer(device, "uid", path), _integer(device, "gid", path)))
+    os.chown(node, *to_host(context.idmap, _integer(device, "uid", path), _integer(device, "gid", path)))
     node.chmod(parse_mode(device.get("mode") or "0660", path))
     rule = f"{letter} {major}:{minor} rwm"
     access = Access(rule, str(_source(device)), inode) if _is_hotplugged(device) else Access(rule)
@@ -130,36 +130,38 @@ def start(plug: DeviceContext) -> list[Part]:
 
 def cgroup_rules(nodes: Iterable[Path]) -> list[Part]:
     """Return cgroup rules for host character devices that reach the container by other means, such as a disk mount."""
-    found = (node.stat() for node in nodes if node.is_char_device())
-    return [Access(_rule("c", one.st_rdev)) for one in found]
+    stat_results = (node.stat() for node in nodes if node.is_char_device())
+    return [Access(_rule("c", stat_result.st_rdev)) for stat_result in stat_results]
 
 
 def _is_node(path: Path, kind: int, numbers: int) -> bool:
     try:
-        found = path.lstat()
+        stat_result = path.lstat()
     except FileNotFoundError:
         return False
-    return (stat.S_IFMT(found.st_mode), found.st_rdev) == (kind, numbers)
+    return (stat.S_IFMT(stat_result.st_mode), stat_result.st_rdev) == (kind, numbers)
 
 
-def _numbers(plug: DeviceContext, kind: int, type_name: str) -> tuple[int, int, int]:
+def _numbers(context: DeviceContext, kind: int, type_name: str) -> tuple[int, int, int]:
     """Return the major and minor numbers, and the inode of the source node (0 if the numbers are configured)."""
-    device = plug.entry
+    device = context.entry
     if device.get("major"):
         path = device.get("path") or device["source"]
         return _integer(device, "major", path), _integer(device, "minor", path), 0
     source = _source(device)
-    if source_path.split_pool_path(source, plug.pools):  # A symlink or node in a pool could refer to any host device.
+    if source_path.split_pool_path(
+        source, context.pools
+    ):  # A symlink or node in a pool could refer to any host device.
         raise DriverError(
-            f"Source '{source}' of device '{plug.name}' is inside a storage pool. Specify major and minor instead"
+            f"Source '{source}' of device '{context.name}' is inside a storage pool. Specify major and minor instead"
         )
     try:
-        found = source.stat()
+        stat_result = source.stat()
     except OSError:
-        raise DriverError(f"Missing source '{source}' for device '{plug.name}'") from None
-    if stat.S_IFMT(found.st_mode) != kind:
-        raise DriverError(f"Source '{source}' of device '{plug.name}' is not a {type_name} device")
-    return os.major(found.st_rdev), os.minor(found.st_rdev), found.st_ino
+        raise DriverError(f"Missing source '{source}' for device '{context.name}'") from None
+    if stat.S_IFMT(stat_result.st_mode) != kind:
+        raise DriverError(f"Source '{source}' of device '{context.name}' is not a {type_name} device")
+    return os.major(stat_result.st_rdev), os.minor(stat_result.st_rdev), stat_result.st_ino
 
 
 def _integer(device: Device, key: str, path: str) -> int:

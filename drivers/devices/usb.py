@@ -17,26 +17,26 @@ def _check(device: Device) -> None:
         raise ValueError("Missing vendorid for USB device.")
 
 
-def _start(plug: DeviceContext) -> list[Part]:
+def _start(context: DeviceContext) -> list[Part]:
     """Pass all currently matching USB devices, if any, to the container.
 
     A device that was just unplugged is skipped, unless `required` is set.
     """
     parts: list[Part] = []
-    for node in _matching(plug.entry):
+    for node in _matching(context.entry):
         try:
-            parts += pass_host_device(plug, node, hotplug=True)
+            parts += pass_host_device(context, node, hotplug=True)
         except DriverError:
-            if is_true(plug.entry.get("required")):
+            if is_true(context.entry.get("required")):
                 raise
     return parts
 
 
 def _matching(device: Device) -> Iterator[Path]:
     """Yield the nodes of USB devices with the configured vendor and product ID. USB interface entries are skipped."""
-    for found in sorted(_DEVICES.glob("*")):
+    for sysfs_path in sorted(_DEVICES.glob("*")):
         try:
-            vendor, product, bus, number = ((found / name).read_text().strip() for name in _SYSFS_ATTRIBUTES)
+            vendor, product, bus, number = ((sysfs_path / name).read_text().strip() for name in _SYSFS_ATTRIBUTES)
         except OSError:
             continue
         if vendor == device["vendorid"] and device.get("productid", "") in ("", product):

@@ -257,8 +257,10 @@ def render_templates(volume: Path, root: Root, triggers: Collection[str], contex
     text = read_from_volume(volume)
     if text is None:
         return
-    found = decode(text).templates.items()
-    due = [(path, template, trigger) for path, template in found for trigger in triggers if trigger in template.when]
+    templates = decode(text).templates.items()
+    due = [
+        (path, template, trigger) for path, template in templates for trigger in triggers if trigger in template.when
+    ]
     if len(due) > _MAX_TEMPLATES:
         raise DriverError(f"The container has {len(due)} templates to render, but the limit is {_MAX_TEMPLATES}")
     deadline = time.thread_time() + _RENDER_CPU_SECONDS

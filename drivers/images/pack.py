@@ -78,8 +78,8 @@ def _owner_maps(root: Path, entries: IdMap, scratch: Path, sandbox_path: str) ->
         "owner": {uid: to_container(entries, uid, 0)[0] for uid in users},
         "group": {gid: to_container(entries, 0, gid)[1] for gid in groups},
     }
-    for kind, found in kinds.items():
-        (scratch / kind).write_text("".join(f"+{old} +{new}\n" for old, new in sorted(found.items())))
+    for kind, matches in kinds.items():
+        (scratch / kind).write_text("".join(f"+{old} +{new}\n" for old, new in sorted(matches.items())))
     return [f"--{kind}-map={sandbox_path}/{kind}" for kind in kinds]
 
 

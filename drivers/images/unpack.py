@@ -208,11 +208,11 @@ def inflate(archive: Path) -> MemoryFile | None:
 
     Returns None if the file is too large or corrupt. tar then handles it and reports any error.
     """
-    found = archive.stat()
+    stat_result = archive.stat()
     # Python skips trailing zero padding byte by byte, and it does not count towards the output.
-    if found.st_size > MAX_CACHED_SIZE:
+    if stat_result.st_size > MAX_CACHED_SIZE:
         return None
-    return _inflate(archive, found.st_ino, found.st_size, found.st_mtime_ns)
+    return _inflate(archive, stat_result.st_ino, stat_result.st_size, stat_result.st_mtime_ns)
 
 
 @lru_cache(maxsize=1)

@@ -33,15 +33,15 @@ def _other_than(*names: str) -> str:
 
     A name such as `dom*` excludes all names with that prefix.
     """
-    whole = [name for name in names if not name.endswith("*")]
-    begun = [name.removesuffix("*") for name in names]
-    beginnings = sorted({name[:length] for name in begun for length in range(len(name))})
-    found = [f"{name}?*" for name in whole]
+    exact = [name for name in names if not name.endswith("*")]
+    prefixes = [name.removesuffix("*") for name in names]
+    beginnings = sorted({name[:length] for name in prefixes for length in range(len(name))})
+    patterns = [f"{name}?*" for name in exact]
     for beginning in beginnings:
-        following = {name[len(beginning)] for name in begun if name.startswith(beginning) and name != beginning}
-        found.append(f"{beginning}[^{''.join(sorted(following))}/]*")
-        found += [beginning] if beginning else []
-    return f"{{{','.join(found)}}}"
+        following = {name[len(beginning)] for name in prefixes if name.startswith(beginning) and name != beginning}
+        patterns.append(f"{beginning}[^{''.join(sorted(following))}/]*")
+        patterns += [beginning] if beginning else []
+    return f"{{{','.join(patterns)}}}"
 
 
 _HOST_FILE_SYSTEMS = "configfs debugfs devtmpfs efivarfs pstore securityfs tracefs"
@@ -168,8 +168,8 @@ def _privileged_mount_rules() -> Iterable[str]:
     for tree, kind in (("proc", "proc"), ("sys", "sysfs")):
         elsewhere = f"/{{,**/}}{_other_than(tree)}/"
         yield f"deny mount fstype={kind} -> {elsewhere},"
-        for way in ("bind", "rbind", "move"):
-            yield f"deny mount options=(rw {way}) /{{,**/}}{tree}/ -> {elsewhere},"
+        for option in ("bind", "rbind", "move"):
+            yield f"deny mount options=(rw {option}) /{{,**/}}{tree}/ -> {elsewhere},"
 
 
 class AppArmor:

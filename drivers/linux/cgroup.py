@@ -166,8 +166,8 @@ class ContainerCgroups:
     @cached_property
     def v1_paths(self) -> list[str]:
         """The container's distinct cgroup v1 directories."""
-        found = (self._paths[controller] for controller in self._layout.hierarchies if controller in self._paths)
-        return list(dict.fromkeys(map(str, found)))
+        directories = (self._paths[controller] for controller in self._layout.hierarchies if controller in self._paths)
+        return list(dict.fromkeys(map(str, directories)))
 
     @cached_property
     def v2_path(self) -> str | None:
@@ -318,9 +318,9 @@ def remove(layout: Layout, names: Iterable[str]) -> None:
 
 def _remove_below(top: Path, deadline: float) -> None:
     try:
-        for found in walk_bottom_up(top):
-            for name in found.directories:
-                _remove_when_empty(name, found.descriptor, deadline)
+        for entry in walk_bottom_up(top):
+            for name in entry.directories:
+                _remove_when_empty(name, entry.descriptor, deadline)
     except OSError as error:
         raise DriverError(f"Failed to remove the cgroups under {top}: {error.strerror}") from None
 

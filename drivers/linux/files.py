@@ -142,11 +142,11 @@ class Root:
             return self._status(descriptor)
 
     def _status(self, descriptor: int) -> Status:
-        found = os.fstat(descriptor)
+        stat_result = os.fstat(descriptor)
         kinds = {stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
-        uid, gid = to_container(self._entries, found.st_uid, found.st_gid)
-        kind = kinds.get(stat.S_IFMT(found.st_mode), "file")
-        return Status(kind, uid, gid, found.st_mode & 0o777, found.st_size)
+        uid, gid = to_container(self._entries, stat_result.st_uid, stat_result.st_gid)
+        kind = kinds.get(stat.S_IFMT(stat_result.st_mode), "file")
+        return Status(kind, uid, gid, stat_result.st_mode & 0o777, stat_result.st_size)
 
     def read_link(self, path: str) -> str:
         """Return the target of a symlink."""
@@ -161,17 +161,17 @@ class Root:
         """
         with (
             self.directory(path) as descriptor,
-            os.scandir(descriptor) as found,
+            os.scandir(descriptor) as entries,
         ):
-            names = [one.name for one in islice(found, _MAX_ENTRIES + 1)]
+            names = [entry.name for entry in islice(entries, _MAX_ENTRIES + 1)]
         if len(names) > _MAX_ENTRIES:
             raise OSError(errno.EFBIG, f"The directory has more than {_MAX_ENTRIES} files", path)
         return names
 
     def open(self, path: str) -> tuple[int, Status]:
         """Open a regular file for reading and return its descriptor and metadata. The caller closes the descriptor."""
-        with self._at(path, os.O_PATH | os.O_NOFOLLOW) as found, self._as_root(found):
-            return self._reopen(found, os.O_RDONLY, path), self._status(found)
+        with self._at(path, os.O_PATH | os.O_NOFOLLOW) as path_fd, self._as_root(path_fd):
+            return self._reopen(path_fd, os.O_RDONLY, path), self._status(path_fd)
 
     def read(self, path: str, limit: int) -> bytes:
         """Return a file's contents, or raise `OSError` if it is larger than `limit` bytes."""
@@ -202,10 +202,10 @@ class Root:
         flags = os.O_WRONLY | (os.O_APPEND if append else os.O_TRUNC)
         self._owner(attributes)  # Validate the IDs before creating or truncating anything.
         try:
-            with self.open_path(path) as found:
-                _reject_kernel_file(found, path)
-                with self._as_root(found):
-                    descriptor, new = self._reopen(found, flags, path), False
+            with self.open_path(path) as path_fd:
+                _reject_kernel_file(path_fd, path)
+                with self._as_root(path_fd):
+                    descriptor, new = self._reopen(path_fd, flags, path), False
         except FileNotFoundError:
             try:
                 with self._parent(path) as (parent, name), self._as_root(parent):
@@ -254,8 +254,8 @@ class Root:
 
     def _require_directory(self, path: str) -> None:
         """Raise `FileExistsError` unless a path resolves to a directory."""
-        with self.open_path(path) as found:
-            if not stat.S_ISDIR(os.fstat(found).st_mode):
+        with self.open_path(path) as path_fd:
+            if not stat.S_ISDIR(os.fstat(path_fd).st_mode):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
 
     def make_symlink(self, path: str, target: str, attributes: Attributes) -> None:
@@ -312,80 +312,86 @@ class Root:
 
     def _open(self, path: str, flags: int) -> int:
         """Open a path. Host-owned files are looked up again as container root, so that directory permissions apply."""
-        found = self._openat2(path, flags)
-        if self.is_host_owned(found):
-            with self._as_root(found):
-                os.close(found)
+        descriptor = self._openat2(path, flags)
+        if self.is_host_owned(descriptor):
+            with self._as_root(descriptor):
+                os.close(descriptor)
                 return self._openat2(path, flags)
-        return found
+        return descriptor
 
     def _openat2(self, path: str, flags: int) -> int:
-        how = _OpenHow(flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
+        open_how = _OpenHow(flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
         name = os.fsencode(path or "/")
         if b"\0" in name:  # The kernel would truncate the path there.
             raise OSError(errno.EINVAL, "The path contains a NUL byte", path)
         for _ in range(_RETRIES):
-            found = _libc.syscall(_OPENAT2, self._descriptor, name, ctypes.byref(how), ctypes.sizeof(how))
-            if found >= 0:
-                return int(found)
+            descriptor = _libc.syscall(
+                _OPENAT2, self._descriptor, name, ctypes.byref(open_how), ctypes.sizeof(open_how)
+            )
+            if descriptor >= 0:
+                return int(descriptor)
             number = ctypes.get_errno()
             if number != errno.EAGAIN:
                 break
         raise OSError(number, os.strerror(number), path)
 
-    def _reopen(self, found: int, flags: int, path: str) -> int:
+    def _reopen(self, path_fd: int, flags: int, path: str) -> int:
         """Reopen an O_PATH descriptor if it is a regular file. Opening a device has side effects, and a FIFO blocks."""
-        mode = os.fstat(found).st_mode
+        mode = os.fstat(path_fd).st_mode
         if stat.S_ISDIR(mode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         if not stat.S_ISREG(mode):
             raise OSError(errno.EINVAL, "Not a regular file", path)
-        self._reject_container_overlay(found, path)
-        if not mode & stat.S_IROTH and self.is_host_owned(found) and file_system_type(found) in _KERNEL_FILE_SYSTEMS:
+        self._reject_container_overlay(path_fd, path)
+        if (
+            not mode & stat.S_IROTH
+            and self.is_host_owned(path_fd)
+            and file_system_type(path_fd) in _KERNEL_FILE_SYSTEMS
+        ):
             # /proc/sys checks the effective UID, which is root.
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
-        return os.open(f"/proc/self/fd/{found}", flags | os.O_NONBLOCK | os.O_CLOEXEC)
+        return os.open(f"/proc/self/fd/{path_fd}", flags | os.O_NONBLOCK | os.O_CLOEXEC)
 
-    def _reject_container_overlay(self, found: int, path: str) -> None:
+    def _reject_container_overlay(self, path_fd: int, path: str) -> None:
         """Raise `PermissionError` for a file on an overlayfs that the container mounted.
 
         The overlay may hide a FUSE file system served by container root, which the kernel otherwise keeps us out of.
         With such a file open, starting any subprocess could hang the entire daemon, because the child's `close` waits
         for the FUSE server.
         """
-        if file_system_type(found) != _OVERLAY:
+        if file_system_type(path_fd) != _OVERLAY:
             return
-        status = Path(f"/proc/thread-self/fdinfo/{found}").read_text().split()
+        status = Path(f"/proc/thread-self/fdinfo/{path_fd}").read_text().split()
         number = status[status.index("mnt_id:") + 1]
         own = {mount.device for mount in mountinfo.table()}
         if not any(mount.number == number and mount.device in own for mount in mountinfo.table(self._process)):
             message = "The file is on an overlayfs that the container mounted. Access it with lxc exec instead"
             raise PermissionError(errno.EPERM, message, path)
 
-    def _as_root(self, place: int) -> AbstractContextManager[None]:
-        """Return a context manager that accesses the open file `place` as the container's root user.
+    def _as_root(self, file_fd: int) -> AbstractContextManager[None]:
+        """Return a context manager that accesses the open file `file_fd` as the container's root user.
 
         Host root is unmapped in the container's file systems and would get EOVERFLOW.
         """
-        return self.acting_as(to_host(self._entries, 0, 0), place)
+        return self.acting_as(to_host(self._entries, 0, 0), file_fd)
 
     @contextmanager
-    def acting_as(self, owner: tuple[int, int], place: int) -> Iterator[None]:
+    def acting_as(self, owner: tuple[int, int], file_fd: int) -> Iterator[None]:
         """Switch the calling thread's file system UID and GID for the duration of the `with` block.
 
         Args:
             owner: Host UID and GID to switch to.
-            place: Descriptor of the file to be accessed, which decides the capabilities kept: all for the container's
+            file_fd: The file to be accessed, which decides the capabilities kept: all for the container's
                 own files, no file capabilities for host-owned files, and none on kernel file systems, because /proc
                 would reveal more.
         """
-        _libc.prctl(_PR_SET_SECUREBITS, 0 if self.is_host_owned(place) else _NO_SETUID_FIXUP, 0, 0, 0)
+        _libc.prctl(_PR_SET_SECUREBITS, 0 if self.is_host_owned(file_fd) else _NO_SETUID_FIXUP, 0, 0, 0)
         _libc.setfsgid(owner[1])
         _libc.setfsuid(owner[0])
         try:
             with (
                 capabilities.suspended()
-                if owner[0] and file_system_type(place) in _KERNEL_FILE_SYSTEMS
+                if owner[0] and file_system_type(file_fd) in _KERNEL_FILE_SYSTEMS
                 else nullcontext()
             ):
                 yield
@@ -406,8 +412,8 @@ def _reject_kernel_file(descriptor: int, path: str) -> None:
 
 def file_system_type(descriptor: int) -> int:
     """Return the statfs magic number of the file system that contains an open file."""
-    found = ctypes.create_string_buffer(_STATFS_SIZE)
-    if _libc.fstatfs(descriptor, found):
+    buffer = ctypes.create_string_buffer(_STATFS_SIZE)
+    if _libc.fstatfs(descriptor, buffer):
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
-    return int.from_bytes(found.raw[:8], sys.byteorder)
+    return int.from_bytes(buffer.raw[:8], sys.byteorder)

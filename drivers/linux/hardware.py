@@ -24,19 +24,21 @@ def sockets() -> list[Socket]:
     """Return the sockets of the online CPUs."""
     chips: dict[str, list[Mapping[str, str]]] = {}
     for block in _CPUINFO.read_text().strip().split("\n\n"):
-        found = {name.strip(): value.strip() for name, _, value in (line.partition(":") for line in block.splitlines())}
-        if "processor" in found:
-            chips.setdefault(_topology(found["processor"], "physical_package_id"), []).append(found)
+        fields = {
+            name.strip(): value.strip() for name, _, value in (line.partition(":") for line in block.splitlines())
+        }
+        if "processor" in fields:
+            chips.setdefault(_topology(fields["processor"], "physical_package_id"), []).append(fields)
     return [_socket(threads) for _, threads in sorted(chips.items())]
 
 
 def _socket(threads: list[Mapping[str, str]]) -> Socket:
     first = threads[0]
     return Socket(
-        cores=len({_topology(one["processor"], "core_cpus_list") for one in threads}),
+        cores=len({_topology(thread["processor"], "core_cpus_list") for thread in threads}),
         threads=len(threads),
-        frequency=round(max(float(one.get("cpu MHz", 0)) for one in threads)),
-        turbo=round(max(_turbo(one["processor"]) for one in threads)),
+        frequency=round(max(float(thread.get("cpu MHz", 0)) for thread in threads)),
+        turbo=round(max(_turbo(thread["processor"]) for thread in threads)),
         vendor=first.get("vendor_id", ""),
         model=first.get("model name", ""),
     )
@@ -59,8 +61,8 @@ def memory() -> int:
 
 def memory_usage() -> tuple[int, int]:
     """Return the host's used and total memory in bytes. Page cache and buffers do not count as used."""
-    found = _meminfo()
-    return found["MemTotal"] - found["MemFree"] - found["Cached"] - found["Buffers"], found["MemTotal"]
+    meminfo = _meminfo()
+    return meminfo["MemTotal"] - meminfo["MemFree"] - meminfo["Cached"] - meminfo["Buffers"], meminfo["MemTotal"]
 
 
 def _meminfo() -> dict[str, int]:

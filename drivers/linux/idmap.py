@@ -69,12 +69,12 @@ def decode(text: str) -> IdMap:
             take hours.
     """
     try:
-        found = _MAP.decode(text) if text else ()
+        idmap = _MAP.decode(text) if text else ()
     except (msgspec.DecodeError, RecursionError) as error:
         raise DriverError(f"Invalid id map: {error}") from None
-    if len(found) > _MAX_ENTRIES:
-        raise DriverError(f"Invalid id map: it has {len(found)} entries, but the kernel allows at most {_MAX_ENTRIES}")
-    return found
+    if len(idmap) > _MAX_ENTRIES:
+        raise DriverError(f"Invalid id map: it has {len(idmap)} entries, but the kernel allows at most {_MAX_ENTRIES}")
+    return idmap
 
 
 def encode(entries: IdMap) -> str:
@@ -129,7 +129,9 @@ def unused_ids(entries: IdMap) -> tuple[int, int]:
     """
 
     def highest(kind: str) -> int:
-        ends = (one.Nsid + one.Maprange - 1 for one in entries if getattr(one, kind) and one.Nsid <= _UNUSED_ID)
+        ends = (
+            entry.Nsid + entry.Maprange - 1 for entry in entries if getattr(entry, kind) and entry.Nsid <= _UNUSED_ID
+        )
         return min(max(ends, default=0), _UNUSED_ID)
 
     return to_host(entries, highest("Isuid"), highest("Isgid"))
@@ -148,10 +150,10 @@ IDENTITY: IdMap = (Entry(True, True, 0, 0, _MAX_ID + 1),)
 
 
 def _shift(entries: IdMap, number: int, kind: str, outward: bool) -> int:
-    found = _find(entries, number, kind, outward)
-    if found is None and outward:
+    mapped = _find(entries, number, kind, outward)
+    if mapped is None and outward:
         raise DriverError(f"id {number} is outside the container's id map")
-    return _NOBODY if found is None else found
+    return _NOBODY if mapped is None else mapped
 
 
 def _find(entries: IdMap, number: int, kind: str, outward: bool) -> int | None:
@@ -162,13 +164,13 @@ def _find(entries: IdMap, number: int, kind: str, outward: bool) -> int | None:
         kind: "Isuid" or "Isgid".
         outward: Translate from container to host if true, and from host to container otherwise.
     """
-    found = None if entries else number
+    mapped = None if entries else number
     for entry in entries:
         base, other = (entry.Nsid, entry.Hostid) if outward else (entry.Hostid, entry.Nsid)
         if getattr(entry, kind) and base <= number < base + entry.Maprange:
-            found = number - base + other
+            mapped = number - base + other
             break
-    return found if found is not None and 0 <= found <= _MAX_ID else None
+    return mapped if mapped is not None and 0 <= mapped <= _MAX_ID else None
 
 
 Translate = Callable[[int, int], tuple[int, int]]
@@ -185,8 +187,8 @@ def translator(old: IdMap, new: IdMap) -> Translate:
         inward, outward = _finder(old, kind, False), _finder(new, kind, True)
 
         def translate(number: int) -> int:
-            found = None if (inside := inward(number)) is None else outward(inside)
-            return -1 if found is None else found
+            mapped = None if (inside := inward(number)) is None else outward(inside)
+            return -1 if mapped is None else mapped
 
         return translate
 
@@ -199,19 +201,19 @@ def _finder(entries: IdMap, kind: str, outward: bool) -> Callable[[int], int | N
 
     The arguments are as for `_find`. Speed matters because an untrusted map and each ACL can have hundreds of entries.
     """
-    by_base = {one.Nsid if outward else one.Hostid: one for one in reversed(entries) if getattr(one, kind)}
+    by_base = {entry.Nsid if outward else entry.Hostid: entry for entry in reversed(entries) if getattr(entry, kind)}
     bases = sorted(by_base)
 
     def find(number: int) -> int | None:
-        place = bisect_right(bases, number)
-        return _find((by_base[bases[place - 1]],) if place else entries[:1], number, kind, outward)
+        position = bisect_right(bases, number)
+        return _find((by_base[bases[position - 1]],) if position else entries[:1], number, kind, outward)
 
     return find
 
 
-def is_same(one: IdMap, other: IdMap) -> bool:
+def is_same(idmap: IdMap, other: IdMap) -> bool:
     """Return whether two ID maps are equal, ignoring order and whether UID and GID entries are combined."""
-    return sorted(line for entry in one for line in entry.lxc()) == sorted(
+    return sorted(line for entry in idmap for line in entry.lxc()) == sorted(
         line for entry in other for line in entry.lxc()
     )
 
@@ -265,8 +267,8 @@ def insert(entries: IdMap, extra: Iterable[Entry]) -> IdMap:
     return entries
 
 
-def _same_kind(one: Entry, other: Entry) -> bool:
-    return (one.Isuid and other.Isuid) or (one.Isgid and other.Isgid)
+def _same_kind(entry: Entry, other: Entry) -> bool:
+    return (entry.Isuid and other.Isuid) or (entry.Isgid and other.Isgid)
 
 
 def _subtract(old: Entry, new: Entry) -> Sequence[Entry]:
@@ -296,14 +298,14 @@ def _subtract(old: Entry, new: Entry) -> Sequence[Entry]:
 def of_process(pid: int) -> IdMap:
     """Return the ID map of a process, or the empty map if it uses the host's IDs."""
     maps = ((True, False, "uid_map"), (False, True, "gid_map"))
-    found = tuple(
+    idmap = tuple(
         Entry(is_uid, is_gid, Hostid=host, Nsid=inside, Maprange=size)
         for is_uid, is_gid, file in maps
         for inside, host, size in (
             map(int, line.split()) for line in Path(f"/proc/{pid}/{file}").read_text().splitlines()
         )
     )
-    return () if all(entry.Hostid == entry.Nsid for entry in found) else found
+    return () if all(entry.Hostid == entry.Nsid for entry in idmap) else idmap
 
 
 def of_container(init: int) -> IdMap:
@@ -313,11 +315,11 @@ def of_container(init: int) -> IdMap:
         DriverError: Init has entered another user namespace, whose map could be anything, even that of a privileged
             container.
     """
-    found = of_process(init)
+    idmap = of_process(init)
     # Check after reading the map: a process cannot return to a parent user namespace.
     if not os.path.samestat(_owning_userns(init), Path(f"/proc/{init}/ns/user").stat()):
         raise DriverError("The container's init process has left its user namespace. Restart the container")
-    return found
+    return idmap
 
 
 def has_map(init: int) -> bool:
@@ -348,14 +350,14 @@ def supports_idmapped_mount(path: Path) -> bool:
     Raises:
         DriverError: The probe could not run, for example because a container exhausted the host's namespaces.
     """
-    which = path.stat().st_dev, os.statvfs(path).f_fsid
-    if which not in _probe_cache:
+    filesystem_id = path.stat().st_dev, os.statvfs(path).f_fsid
+    if filesystem_id not in _probe_cache:
         try:
-            _probe_cache[which] = _probe(path)
+            _probe_cache[filesystem_id] = _probe(path)
         except OSError as error:
             message = f"Failed to create a user namespace to test ID-mapped mounts of {path}"
             raise DriverError(f"{message}: {error.strerror}") from None
-    return _probe_cache[which]
+    return _probe_cache[filesystem_id]
 
 
 def _probe(path: Path) -> bool:

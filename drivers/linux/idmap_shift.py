@@ -38,22 +38,22 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
     linked: set[tuple[int, int]] = set()
     translate = translator(old, new)
     for name, directory in _walk(root):
-        found = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode):
+        stat_result = os.stat(name, dir_fd=directory, follow_symlinks=False)
+        if stat_result.st_nlink > 1 and not stat.S_ISDIR(stat_result.st_mode):
             # Already shifted through another hard link. Inode numbers are per subvolume.
-            if (found.st_dev, found.st_ino) in linked:
+            if (stat_result.st_dev, stat_result.st_ino) in linked:
                 continue
-            linked.add((found.st_dev, found.st_ino))
-        if not resumed or not _is_done(found.st_uid, old, new):
+            linked.add((stat_result.st_dev, stat_result.st_ino))
+        if not resumed or not _is_done(stat_result.st_uid, old, new):
             with inode_flags.suspended(name, directory):
-                _shift_file(name, directory, found, translate)
+                _shift_file(name, directory, stat_result, translate)
 
 
 def _walk(root: Path) -> Iterator[tuple[str, int]]:
     """Yield (name, parent directory descriptor) for every file in a tree, ending with the root."""
-    for found in walk_bottom_up(root):
-        for name in found.names():
-            yield name, found.descriptor
+    for entry in walk_bottom_up(root):
+        for name in entry.names():
+            yield name, entry.descriptor
     parent = os.open(root.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield root.name, parent
@@ -65,13 +65,13 @@ def _is_done(uid: int, old: IdMap, new: IdMap) -> bool:
     return contains_uid(new, uid) if new else not contains_uid(old, uid)
 
 
-def _shift_file(name: str, directory: int, found: os.stat_result, translate: Translate) -> None:
+def _shift_file(name: str, directory: int, stat_result: os.stat_result, translate: Translate) -> None:
     """Shift one file. Symlinks are never followed, because the file may be replaced concurrently."""
     path = f"/proc/self/fd/{directory}/{name}"
-    attributes = {} if stat.S_ISLNK(found.st_mode) else _shifted_attributes(path, translate)
-    os.chown(name, *translate(found.st_uid, found.st_gid), dir_fd=directory, follow_symlinks=False)
-    if found.st_mode & (stat.S_ISUID | stat.S_ISGID) and stat.S_ISREG(found.st_mode):
-        _set_mode(name, directory, stat.S_IMODE(found.st_mode))
+    attributes = {} if stat.S_ISLNK(stat_result.st_mode) else _shifted_attributes(path, translate)
+    os.chown(name, *translate(stat_result.st_uid, stat_result.st_gid), dir_fd=directory, follow_symlinks=False)
+    if stat_result.st_mode & (stat.S_ISUID | stat.S_ISGID) and stat.S_ISREG(stat_result.st_mode):
+        _set_mode(name, directory, stat.S_IMODE(stat_result.st_mode))
     for attribute, value in attributes.items():
         os.setxattr(path, attribute, value, follow_symlinks=False)
 
@@ -88,10 +88,10 @@ def _set_mode(name: str, directory: int, mode: int) -> None:
 
 def _shifted_attributes(path: str, translate: Translate) -> dict[str, bytes]:
     """Return a file's ACL and capability xattrs with their IDs translated."""
-    found = {name: value for name in _names(path) if (value := _read(path, name))}
-    kept = {name: acl[:4] + b"".join(_entries(acl[4:], translate)) for name, acl in found.items() if name in _ACLS}
-    if _CAPABILITIES in found:
-        kept[_CAPABILITIES] = _capabilities(found[_CAPABILITIES], translate)
+    xattrs = {name: value for name in _names(path) if (value := _read(path, name))}
+    kept = {name: acl[:4] + b"".join(_entries(acl[4:], translate)) for name, acl in xattrs.items() if name in _ACLS}
+    if _CAPABILITIES in xattrs:
+        kept[_CAPABILITIES] = _capabilities(xattrs[_CAPABILITIES], translate)
     return kept
 
 

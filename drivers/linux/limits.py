@@ -99,8 +99,11 @@ def disk_rates(layout: Layout, rates: Mapping[str, Sequence[Rates]]) -> list[Set
         rates: For each block device (`8:0`), the limits of all disks on it. They are averaged, as in LXD.
     """
     settings: list[Setting] = []
-    for device, found in sorted(rates.items()):
-        means = {name: _mean(getattr(one, name) for one in found) for name in ("read", "write", "reads", "writes")}
+    for device, device_rates in sorted(rates.items()):
+        means = {
+            name: _mean(getattr(stat_result, name) for stat_result in device_rates)
+            for name in ("read", "write", "reads", "writes")
+        }
         if layout.version("blkio") == 1:
             settings += [Setting("blkio", f"blkio.throttle.{_V1[name]}", f"{device} {n}") for name, n in means.items()]
         else:
@@ -206,8 +209,8 @@ def usable_cpus(layout: Layout) -> set[int]:
     mount = layout.hierarchies.get("cpuset") or layout.unified
     isolated = _read_cpus(Path("/sys/devices/system/cpu/isolated"))
     for name in ("cpuset.effective_cpus", "cpuset.cpus.effective", "cpuset.cpus"):
-        if mount and (found := _read_cpus(mount / name)):
-            return found - isolated
+        if mount and (cpus := _read_cpus(mount / name)):
+            return cpus - isolated
     return _read_cpus(Path("/sys/devices/system/cpu/online")) - isolated
 
 

@@ -88,8 +88,8 @@ def _mount_setattr(tree: int, recursive: bool, attributes: _Attributes) -> None:
 
 def _syscall(number: int, *arguments: object) -> int:
     """Invoke a system call by number and return its result, or raise `OSError`."""
-    found = _libc.syscall(number, *arguments)
-    if found < 0:
+    result = _libc.syscall(number, *arguments)
+    if result < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
-    return int(found)
+    return int(result)

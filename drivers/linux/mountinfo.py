@@ -35,11 +35,11 @@ def table(process: int | str = "self") -> Iterator[MountEntry]:
 
 def mounts(process: int | str = "self") -> Iterator[tuple[Path, Path]]:
     """Yield (mount point, source) for each mount visible to a process."""
-    return ((one.point, one.source) for one in table(process))
+    return ((mount.point, mount.source) for mount in table(process))
 
 
-def _unescape(word: str) -> Path:
-    return Path(_ESCAPED.sub(lambda found: chr(int(found[1], 8)), word))
+def _unescape(field: str) -> Path:
+    return Path(_ESCAPED.sub(lambda match: chr(int(match[1], 8)), field))
 
 
 def disk_of(path: Path) -> str:
@@ -62,9 +62,9 @@ def disk_of(path: Path) -> str:
 
 def _mounted_source(path: Path) -> Path | None:
     """Return the source of the mount that contains a path."""
-    best, found = -1, None
+    best, best_mount = -1, None
     resolved = path.resolve()
     for point, source in mounts():
         if resolved.is_relative_to(point) and len(point.parts) >= best:
-            best, found = len(point.parts), source
-    return found
+            best, best_mount = len(point.parts), source
+    return best_mount

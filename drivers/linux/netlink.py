@@ -113,7 +113,7 @@ def interfaces_of(namespace: str) -> list[Interface]:
 def host_interfaces() -> dict[str, Interface]:
     """Return the interfaces of the daemon's network namespace, by name."""
     with KernelSocket() as links, KernelSocket() as addresses:
-        return {found.name: found for found in _read(links, addresses)}
+        return {interface.name: interface for interface in _read(links, addresses)}
 
 
 def set_ingress_filter(index: int, steps: Sequence[bytes]) -> None:
@@ -224,8 +224,8 @@ def _request(sock: KernelSocket, kind: int, flags: int, body: bytes) -> bytes:
     """Send a netlink request and return the body of its single reply."""
     sock.send(struct.pack("=IHHII", 16 + len(body), kind, flags, 1, 0) + body)
     data, _ = sock.recvfrom(_RECEIVE_SIZE)
-    found, number = struct.unpack_from("=4xH10xi", data)
-    if found == _ERROR and number:
+    message_type, number = struct.unpack_from("=4xH10xi", data)
+    if message_type == _ERROR and number:
         raise OSError(-number, os.strerror(-number))
     return data[16:]
 
@@ -262,8 +262,8 @@ def temporary_network_namespace() -> Iterator[int]:
     """Move the calling thread into a new, temporary network namespace and yield its descriptor."""
     with network_namespace("/proc/thread-self/ns/net"):
         _check(_libc.unshare(_CLONE_NEWNET))
-        with open("/proc/thread-self/ns/net") as made:
-            yield made.fileno()
+        with open("/proc/thread-self/ns/net") as netns:
+            yield netns.fileno()
 
 
 def _enter(namespace: int) -> None:
@@ -278,20 +278,20 @@ def _check(failed: int) -> None:
 
 def _read(links: KernelSocket, addresses: KernelSocket, limit: int | None = None) -> list[Interface]:
     """Dump links and addresses on separate sockets, since a partly read dump blocks further requests."""
-    found: dict[int, Interface] = {}
-    every = bytes(16) + attribute(_IFLA_EXT_MASK, struct.pack("=I", FULL_DUMP_MASK))
-    for body in islice(_dump(links, _RTM_GETLINK, every, _RTM_NEWLINK), limit):
+    interfaces: dict[int, Interface] = {}
+    dump_request = bytes(16) + attribute(_IFLA_EXT_MASK, struct.pack("=I", FULL_DUMP_MASK))
+    for body in islice(_dump(links, _RTM_GETLINK, dump_request, _RTM_NEWLINK), limit):
         _, _, index, flags, _ = struct.unpack_from("=BxHiII", body)
-        found[index] = _interface(flags, dict(_attributes(body, 16)))
+        interfaces[index] = _interface(flags, dict(_attributes(body, 16)))
     for body in islice(_dump(addresses, _RTM_GETADDR, struct.pack("=BBBBi", 0, 0, 0, 0, 0), _RTM_NEWADDR), limit):
         family, prefix, _, scope, index = struct.unpack_from("=BBBBi", body)
         attributes = dict(_attributes(body, 8))
         raw = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
-        if index in found and raw and family in (socket.AF_INET, socket.AF_INET6):
-            word = "inet" if family == socket.AF_INET else "inet6"
+        if index in interfaces and raw and family in (socket.AF_INET, socket.AF_INET6):
+            family_name = "inet" if family == socket.AF_INET else "inet6"
             text = str(ipaddress.ip_address(raw))  # Not inet_ntop, which pysyncobj replaces with a Windows version.
-            found[index].addresses.append(Address(word, text, str(prefix), _SCOPES.get(scope, "global")))
-    return list(found.values())
+            interfaces[index].addresses.append(Address(family_name, text, str(prefix), _SCOPES.get(scope, "global")))
+    return list(interfaces.values())
 
 
 def _dump(query: KernelSocket, kind: int, header: bytes, reply_type: int) -> Iterator[bytes]:
@@ -300,13 +300,13 @@ def _dump(query: KernelSocket, kind: int, header: bytes, reply_type: int) -> Ite
     while True:
         data, _ = query.recvfrom(_RECEIVE_SIZE)
         while data:
-            length, found, _, _, _ = struct.unpack_from("=IHHII", data)
-            if found == _DONE:
+            length, message_type, _, _, _ = struct.unpack_from("=IHHII", data)
+            if message_type == _DONE:
                 return
-            if found == _ERROR:
+            if message_type == _ERROR:
                 number = -struct.unpack_from("=i", data, 16)[0]
                 raise OSError(number, os.strerror(number))
-            if found == reply_type:
+            if message_type == reply_type:
                 yield data[16:length]
             data = data[(length + 3) & ~3 :]
 
@@ -330,7 +330,7 @@ def _interface(flags: int, attributes: dict[int, bytes]) -> Interface:
         hwaddr=attributes.get(_IFLA_ADDRESS, b"").hex(":") if not flags & _IFF_LOOPBACK else "",
         mtu=number(_IFLA_MTU),
         state="up" if flags & _IFF_UP else "down",
-        type=next((word for flag, word in types if flags & flag), "unknown"),
+        type=next((type_name for flag, type_name in types if flags & flag), "unknown"),
         peer=number(_IFLA_LINK),
         master=number(_IFLA_MASTER),
     )

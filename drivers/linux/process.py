@@ -37,19 +37,19 @@ class Process:
     def open(cls, pid: int) -> "Process | None":
         """Open a running process by PID, or return None if it has exited."""
         try:
-            found = cls(pid, os.pidfd_open(pid))
+            proc = cls(pid, os.pidfd_open(pid))
         except OSError:
             return None
         # Not by its state in /proc, which is zombie once the main thread exits, even if other threads run.
-        return found if found.alive else None
+        return proc if proc.alive else None
 
     @classmethod
     def find(cls, pid: int, started: int) -> "Process | None":
         """Open a host process by PID and start time, or return None if it has exited or the PID was reused."""
-        found = cls.open(pid)
+        proc = cls.open(pid)
         with suppress(FileNotFoundError, ProcessLookupError):
-            if found and _in_host_pid_namespace(pid) and start_time(pid) == started:
-                return found
+            if proc and _in_host_pid_namespace(pid) and start_time(pid) == started:
+                return proc
         return None
 
     @property
@@ -135,7 +135,7 @@ def children(pid: int) -> list[int]:
         DriverError: The kernel lacks CONFIG_PROC_CHILDREN.
     """
     try:
-        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
+        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
     except (FileNotFoundError, ProcessLookupError):
         if not Path("/proc/thread-self/children").exists():
             raise DriverError(

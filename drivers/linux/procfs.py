@@ -22,9 +22,9 @@ def idmap_of(init: Process) -> IdMap:
     Raises:
         DriverError: Init has left the container's user namespace.
     """
-    found = of_container(init.pid)
+    idmap = of_container(init.pid)
     init.check()
-    return found
+    return idmap
 
 
 def root_of(init: Process, entries: IdMap = ()) -> Root:

@@ -44,10 +44,10 @@ def _open_ptmx(init: Process) -> int:
 
     Container root can put any device there, and merely opening a device can have side effects.
     """
-    with root_of(init) as root, root.open_path("/dev/pts/ptmx") as found:
-        if os.fstat(found).st_rdev != _PTMX or file_system_type(found) != _DEVPTS:
+    with root_of(init) as root, root.open_path("/dev/pts/ptmx") as path_fd:
+        if os.fstat(path_fd).st_rdev != _PTMX or file_system_type(path_fd) != _DEVPTS:
             raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
-        return os.open(f"/proc/self/fd/{found}", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
+        return os.open(f"/proc/self/fd/{path_fd}", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
 
 
 def resize(master: int, width: int, height: int) -> None:

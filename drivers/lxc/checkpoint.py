@@ -166,10 +166,10 @@ async def restore(
     alike = await trio.to_thread.run_sync(external_mounts.check_mounts, state)
     await trio.to_thread.run_sync(external_mounts.mark_duplicates_external, state)
     await trio.to_thread.run_sync(external_mounts.add_host_flags, state, configuration)
-    name, folder = configuration.name, configuration.lxc_log.parent
+    name, subdirectory = configuration.name, configuration.lxc_log.parent
     arguments = ["-q", "-v", "-r", "-n", name, "-P", str(directory), "--rcfile", str(file), "-D", str(state)]
-    files = {"state": str(state), "folder": str(folder), "console": str(configuration.console)}
-    script = _write_script(folder, configuration, layout, kept.frozen)
+    files = {"state": str(state), "folder": str(subdirectory), "console": str(configuration.console)}
+    script = _write_script(subdirectory, configuration, layout, kept.frozen)
     owner = to_host(configuration.idmap, 0, 0) if configuration.idmap else (0, 0)
     wanted = {"arguments": arguments, "owner": owner, "ends": dict(kept.veth_ends), "alike": alike, "script": script}
     async with _errors_from_logs(state / "restore.log", configuration.lxc_log):
@@ -198,9 +198,9 @@ def _restored_init(criu: int) -> Process | None:
     """Return the init process that CRIU is restoring, or None. CRIU traces it but is not its parent."""
     for children in Path(f"/proc/{parent(criu)}/task").glob("*/children"):
         for child in map(int, children.read_text().split()):
-            found = Process.open(child)
-            if found and f"\nTracerPid:\t{criu}\n".encode() in Path(f"/proc/{child}/status").read_bytes():
-                return found
+            proc = Process.open(child)
+            if proc and f"\nTracerPid:\t{criu}\n".encode() in Path(f"/proc/{child}/status").read_bytes():
+                return proc
     return None
 
 
@@ -210,8 +210,8 @@ def _write_script(directory: Path, configuration: Configuration, layout: Layout,
     if has_device_rules(layout):
         rules += _device_rule_commands(layout, group, device_rules(configuration))
     if frozen:
-        freezer, word = freeze_setting(layout, group)
-        hold = _echo_command(word, freezer)
+        freezer, frozen_value = freeze_setting(layout, group)
+        hold = _echo_command(frozen_value, freezer)
     script = directory / _SCRIPT_NAME
     begin = "\n".join([f"echo $PPID > {shlex.quote(str(directory / _PID))}", *rules])
     script.write_text(
@@ -252,11 +252,11 @@ def require_regular_files(state: Path) -> None:
     """
     for directory in directories(state):
         entries = [] if directory.is_symlink() or not directory.is_dir() else list(directory.iterdir())
-        odd = [
+        unsafe = [
             path.name for path in entries if path.is_symlink() or not (path.is_file() or path.name == PARENT_DIRECTORY)
         ]
-        if odd or not entries:
-            name = ", ".join(odd) or directory.name
+        if unsafe or not entries:
+            name = ", ".join(unsafe) or directory.name
             raise DriverError(f"Invalid checkpoint: {name} is not a regular file")
 
 
@@ -271,9 +271,9 @@ def idmap_mismatch(state: Path, idmap: IdMap) -> tuple[str, str] | None:
     Raises:
         DriverError: The checkpoint cannot be read.
     """
-    there, here = criu_images.read_idmap(state), {line for entry in idmap for line in entry.lxc()}
-    first, second = (", ".join(sorted(lines)) or "the host's own" for lines in (there, here))
-    return None if there == here else (first, second)
+    dumped_idmap, here = criu_images.read_idmap(state), {line for entry in idmap for line in entry.lxc()}
+    first, second = (", ".join(sorted(lines)) or "the host's own" for lines in (dumped_idmap, here))
+    return None if dumped_idmap == here else (first, second)
 
 
 def directories(state: Path) -> Iterator[Path]:
@@ -287,8 +287,8 @@ def log_errors(*logs: Path) -> str:
     """Return the last error lines of the first log file that has any. Logs are streamed because they can be huge."""
     for file in filter(Path.exists, logs):
         with open(file, errors="replace") as lines:
-            if found := deque(
+            if error_lines := deque(
                 (line for line in lines if any(mark in line for mark in _ERROR_MARKERS)), _MAX_ERROR_LINES
             ):
-                return "".join(found).rstrip()
+                return "".join(error_lines).rstrip()
     return ""

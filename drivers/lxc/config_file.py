@@ -94,8 +94,8 @@ def device_rules(configuration: "Configuration") -> Iterable[str]:
 def is_default_rule(rule: str) -> bool:
     """Return whether a device cgroup rule such as `c 1:5 rwm` is already covered by every container's defaults."""
     kind, numbers, _ = rule.split()
-    every = f"{kind} {numbers.partition(':')[0]}:* rwm"
-    return f"{kind} {numbers} rwm" in _DEFAULT_DEVICE_RULES or every in _DEFAULT_DEVICE_RULES
+    wildcard = f"{kind} {numbers.partition(':')[0]}:* rwm"
+    return f"{kind} {numbers} rwm" in _DEFAULT_DEVICE_RULES or wildcard in _DEFAULT_DEVICE_RULES
 
 
 @dataclass(frozen=True)
@@ -191,8 +191,8 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield f"lxc.cgroup.dir.monitor = {monitor}"
     yield f"lxc.cgroup.dir.monitor.pivot = {pivot}"
     yield "lxc.hook.version = 1"
-    places = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
-    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, places))}"
+    paths = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
+    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, paths))}"
     yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
 
 
@@ -252,7 +252,7 @@ def _limits(limits: Iterable[Setting], layout: Layout) -> Iterable[str]:
 
 
 def _nics(nics: Iterable[Nic], gate: Iterable[Path]) -> Iterable[str]:
-    made, guarded = (shlex.quote(str(pipe)) for pipe in gate)
+    created_fifo, guarded = (shlex.quote(str(pipe)) for pipe in gate)
     number = -1
     for number, nic in enumerate(nics):
         values = {
@@ -265,7 +265,9 @@ def _nics(nics: Iterable[Nic], gate: Iterable[Path]) -> Iterable[str]:
         }
         if nic.starts_as_pair:
             values["veth.pair"] = nic.host_name
-            values["script.up"] = _START_BARRIER.format(made=made, guarded=guarded, port=shlex.quote(nic.host_name))
+            values["script.up"] = _START_BARRIER.format(
+                made=created_fifo, guarded=guarded, port=shlex.quote(nic.host_name)
+            )
         elif nic.type == "macvlan":
             values["macvlan.mode"] = "bridge"
         yield from (f"lxc.net.{number}.{key} = {value}" for key, value in values.items() if value)

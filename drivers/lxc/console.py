@@ -67,7 +67,7 @@ def _take_master(monitor: Process, proxy: int) -> int:
     try:
         ours = _terminal_of(Path(f"/proc/self/fdinfo/{proxy}"))
         masters = {_terminal_of(file): int(file.name) for file in Path(f"/proc/{monitor.pid}/fdinfo").iterdir()}
-        others = [found for found in masters if found and found != ours]
+        others = [master for master in masters if master and master != ours]
         if not others:
             raise DriverError("Container is not running")
         master = monitor.get_fd(masters[min(others)])
@@ -81,8 +81,8 @@ def _take_master(monitor: Process, proxy: int) -> int:
 def _terminal_of(fdinfo: Path) -> tuple[int, int] | None:
     """Return (PTY index, mount ID) if a descriptor is a PTY master, or else None."""
     with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
-        if found := re.search(rb"^mnt_id:\t(\d+)$.*^tty-index:\t(\d+)$", fdinfo.read_bytes(), re.M | re.S):
-            return int(found[2]), int(found[1])
+        if match := re.search(rb"^mnt_id:\t(\d+)$.*^tty-index:\t(\d+)$", fdinfo.read_bytes(), re.M | re.S):
+            return int(match[2]), int(match[1])
     return None
 
 
@@ -92,11 +92,11 @@ def resize(init: Process, width: int, height: int) -> None:
     The size is set on /dev/console in the container, because liblxc does not forward it. Nothing is done if that is not
     a PTY.
     """
-    with suppress(OSError), root_of(init) as root, root.open_path("/dev/console") as found:
-        status = os.fstat(found)
+    with suppress(OSError), root_of(init) as root, root.open_path("/dev/console") as path_fd:
+        status = os.fstat(path_fd)
         if not stat.S_ISCHR(status.st_mode) or os.major(status.st_rdev) not in _PTY_MAJORS:
             return
-        slave = os.open(f"/proc/self/fd/{found}", os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
+        slave = os.open(f"/proc/self/fd/{path_fd}", os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             terminal.resize(slave, width, height)
         finally:

@@ -99,15 +99,15 @@ class RunningContainer:
             "reboot" if the container requested a reboot, and "stop" otherwise.
         """
         await self.monitor.wait()
-        alone = self.init.alive
-        if alone:  # The monitor died before init, so the container is unsupervised.
+        is_alive = self.init.alive
+        if is_alive:  # The monitor died before init, so the container is unsupervised.
             try:
                 await self.kill()
             except DriverError as error:
                 logger.error("container did not stop cleanly", container=self.name, error=str(error))
                 await self.init.wait()
         await trio.to_thread.run_sync(self.groups.remove, cgroup_names(self.groups.name.removeprefix(PAYLOAD_PREFIX)))
-        return "stop" if alone else await self._stop_reason()
+        return "stop" if is_alive else await self._stop_reason()
 
     async def _stop_reason(self) -> StopReason:
         with contextlib.suppress(FileNotFoundError):
@@ -262,10 +262,10 @@ class Runtime:
         Raises:
             DriverError: liblxc or CRIU failed, or the container exited immediately.
         """
-        for planted in filter(
-            os.path.lexists, (self.directory / configuration.name / one for one in _LIBLXC_CONTROL_FILES)
+        for control_file in filter(
+            os.path.lexists, (self.directory / configuration.name / name for name in _LIBLXC_CONTROL_FILES)
         ):
-            await fsutil.remove(planted)
+            await fsutil.remove(control_file)
         try:
             async with staged(configuration) as configuration:
                 await trio.to_thread.run_sync(self._prepare, configuration, file)
@@ -350,15 +350,15 @@ class Runtime:
         Raises:
             DriverError: liblxc failed or timed out. Waiting longer would keep the container from being stopped.
         """
-        late = trio.current_time() + _RULE_TIMEOUT
-        with trio.move_on_at(late + _RULE_GRACE):
+        deadline = trio.current_time() + _RULE_TIMEOUT
+        with trio.move_on_at(deadline + _RULE_GRACE):
             try:
                 await self.spawner.request(
                     "group", path=str(self.directory), name=name, file=file, value=value, seconds=_RULE_TIMEOUT
                 )
                 return
             except DriverError:
-                if trio.current_time() < late:
+                if trio.current_time() < deadline:
                     raise
         raise DriverError(
             f"Failed to update the devices of {name}: liblxc did not respond within {_RULE_TIMEOUT} seconds"
@@ -391,20 +391,20 @@ class Runtime:
         Args:
             stopped: Returns the path of a container's stop marker file.
         """
-        found: dict[str, RunningContainer] = {}
+        containers: dict[str, RunningContainer] = {}
         slots = trio.CapacityLimiter(_REATTACH_CONCURRENCY)
 
         async def hold(name: str, pid: int) -> None:
             async with slots:
                 if running := await self.open_running(name, pid, stopped(name)):
-                    found[name] = running
+                    containers[name] = running
                 else:
                     await _release_stuck_monitor(name, pid)
 
         async with trio.open_nursery() as nursery:
             for name, pid in await trio.to_thread.run_sync(lambda: list(self.scan())):
                 nursery.start_soon(hold, name, pid)
-        return found
+        return containers
 
     async def open_running(self, name: str, pid: int, stopped: Path) -> RunningContainer | None:
         """Return a handle for the container whose init has the given PID, or None if it has exited."""

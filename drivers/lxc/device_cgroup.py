@@ -44,7 +44,10 @@ def _rule(rule: str) -> Iterator[bytes]:
     kind, numbers, access = rule.split()
     major, _, minor = numbers.partition(":")
     denied = 0xFFFFFFFF & ~sum(_ACCESS[letter] for letter in access)
-    wanted = [(_TYPE, _TYPES[kind]), *((at, int(one)) for at, one in ((_MAJOR, major), (_MINOR, minor)) if one != "*")]
+    wanted = [
+        (_TYPE, _TYPES[kind]),
+        *((at, int(number)) for at, number in ((_MAJOR, major), (_MINOR, minor)) if number != "*"),
+    ]
     yield instruction(0xBC, _REST, _WANTED)
     yield instruction(0x54, _REST, value=denied)  # Requested access that the rule does not allow; must be 0.
     checks = [(_REST, 0), *wanted]

@@ -24,15 +24,15 @@ def lock(tree: int, pid: int) -> int:
     Raises:
         OSError: A system call failed.
     """
-    place = _DIRECTORY if stat.S_ISDIR(os.fstat(tree).st_mode) else _FILE
+    mount_point = _DIRECTORY if stat.S_ISDIR(os.fstat(tree).st_mode) else _FILE
     user = os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
     _check(_libc.unshare(_CLONE_NEWNS))
     _check(_libc.mount(None, b"/", None, _MS_REC | _MS_PRIVATE, None))
-    mount_api.move_mount(tree, place)
+    mount_api.move_mount(tree, mount_point)
     _check(_libc.setns(user, _CLONE_NEWUSER))
     # The kernel locks the flags of mounts copied into a less privileged user namespace.
     _check(_libc.unshare(_CLONE_NEWNS))
-    return mount_api.open_tree(place, recursive=True)
+    return mount_api.open_tree(mount_point, recursive=True)
 
 
 def _check(result: int) -> None:

@@ -21,5 +21,5 @@ def find() -> tuple[int, list[Mount]]:
     """
     number = (ROOT / _SYS_CPU).stat().st_dev
     names = sorted(f"proc/{path.name}" for path in (ROOT / "proc").iterdir())
-    there = [name for name in (*names, _SYS_CPU) if Path("/", name).exists()]
-    return number, [Mount(ROOT / name, f"/{name}", ("bind", "optional")) for name in there]
+    existing = [name for name in (*names, _SYS_CPU) if Path("/", name).exists()]
+    return number, [Mount(ROOT / name, f"/{name}", ("bind", "optional")) for name in existing]

@@ -138,12 +138,12 @@ def _remove_target(parent: int, name: str, owner: int) -> None:
 
     The parent may have been swapped for a host directory in which container root may not delete anything.
     """
-    found = os.stat(name, dir_fd=parent, follow_symlinks=False)
-    if found.st_uid == owner:
+    stat_result = os.stat(name, dir_fd=parent, follow_symlinks=False)
+    if stat_result.st_uid == owner:
         with suppress(OSError):  # It is not empty, or is a mount point again.
-            if stat.S_ISDIR(found.st_mode):
+            if stat.S_ISDIR(stat_result.st_mode):
                 os.rmdir(name, dir_fd=parent)
-            elif found.st_size == 0:
+            elif stat_result.st_size == 0:
                 os.unlink(name, dir_fd=parent)
 
 
@@ -169,8 +169,10 @@ def _open_tree(mount: Mount, init: Process | None) -> int:
 
 def _propagation(mount: Mount) -> tuple[str, bool]:
     """Return a mount's propagation type and whether it applies recursively."""
-    found = next((one for one in mount.options if one.removeprefix("r") in mount_api.PROPAGATION), "private")
-    return found.removeprefix("r"), found.startswith("r") or "rbind" in mount.options
+    propagation = next(
+        (option for option in mount.options if option.removeprefix("r") in mount_api.PROPAGATION), "private"
+    )
+    return propagation.removeprefix("r"), propagation.startswith("r") or "rbind" in mount.options
 
 
 def _move_mount(tree: int, target: int, mount: Mount) -> None:

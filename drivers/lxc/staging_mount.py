@@ -124,4 +124,6 @@ def _stage_mount(mount: Mount, target: Path, entries: idmap.IdMap) -> Part:
             # The container still receives mount events from the source.
             mount_api.set_propagation(tree, "slave", recursive=True)
             mount_api.move_mount(tree, target)
-    return msgspec.structs.replace(mount, source=target, options=tuple(one for one in mount.options if one != _MAPPED))
+    return msgspec.structs.replace(
+        mount, source=target, options=tuple(option for option in mount.options if option != _MAPPED)
+    )

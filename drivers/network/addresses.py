@@ -39,13 +39,13 @@ def ranges(value: str, interface: Interface) -> list[tuple[str, str]]:
     """
     if not value:
         return [dhcp_range(interface)]
-    found = []
+    address_ranges = []
     for part in value.split(","):
         first, dash, last = part.strip().partition("-")
         if not dash:
             raise DriverError(f"Invalid DHCP range: {part.strip()} (not FIRST-LAST)")
-        found.append((first.strip(), last.strip()))
-    return found
+        address_ranges.append((first.strip(), last.strip()))
+    return address_ranges
 
 
 async def choose_subnet(version: int, routes: Iterable[Subnet]) -> str:
@@ -102,19 +102,19 @@ async def _any_host_responds(hosts: list[str]) -> bool:
 
 
 async def _any_probe_succeeds(probes: Sequence[tuple[Probe, str]]) -> bool:
-    found = False
+    is_found = False
 
     async def run_probe(probe: Probe, host: str) -> None:
-        nonlocal found
+        nonlocal is_found
         with trio.move_on_after(_PROBE_TIMEOUT):
             if await probe(host):
-                found = True
+                is_found = True
                 nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         for probe, host in probes:
             nursery.start_soon(run_probe, probe, host)
-    return found
+    return is_found
 
 
 async def _ping(host: str) -> bool:

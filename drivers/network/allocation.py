@@ -81,5 +81,8 @@ class DhcpServer:
 
     def _ranges(self, key: str) -> list[range]:
         value = self.config.get(key.replace("address", "dhcp.ranges"), "")
-        found = ranges(value, ipaddress.ip_interface(self.config[key]))
-        return [range(int(ipaddress.ip_address(first)), int(ipaddress.ip_address(last)) + 1) for first, last in found]
+        address_ranges = ranges(value, ipaddress.ip_interface(self.config[key]))
+        return [
+            range(int(ipaddress.ip_address(first)), int(ipaddress.ip_address(last)) + 1)
+            for first, last in address_ranges
+        ]

@@ -74,13 +74,13 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
 
 def describe_drift(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interface]) -> str:
     """Return what is wrong with a managed bridge (deleted, down or missing an address), or "" if nothing."""
-    found = interfaces.get(name)
-    if found is None:
+    interface = interfaces.get(name)
+    if interface is None:
         return "its bridge was deleted"
-    if found.state != "up":
+    if interface.state != "up":
         return "its bridge was set down"
     wanted = {str(ipaddress.ip_interface(config[key])) for key in _ADDRESSES if is_set(config, key)}
-    lost = wanted - {f"{one.address}/{one.netmask}" for one in found.addresses}
+    lost = wanted - {f"{address.address}/{address.netmask}" for address in interface.addresses}
     return f"its bridge lost {' and '.join(sorted(lost))}" if lost else ""
 
 
@@ -119,8 +119,8 @@ def _translate_errors(name: str) -> Iterator[None]:
 
 
 def _find(ipr: IPRoute, name: str) -> int | None:
-    found = ipr.link_lookup(ifname=name)
-    return found[0] if found else None
+    indexes = ipr.link_lookup(ifname=name)
+    return indexes[0] if indexes else None
 
 
 def _link(ipr: IPRoute, index: int) -> Any:
@@ -232,8 +232,8 @@ def _enable_forwarding(version: int) -> None:
 
 def _ensure_tunnels(ipr: IPRoute, name: str, index: int, config: Mapping[str, str], mtu: int) -> None:
     """Create, delete and recreate a bridge's tunnels to match its configuration. Endpoints cannot change in place."""
-    found = ((f"{name}-{tunnel}", _tunnel(ipr, config, tunnel)) for tunnel in tunnels(config))
-    wanted = {link_name: options for link_name, options in found if options is not None}
+    tunnel_links = ((f"{name}-{tunnel}", _tunnel(ipr, config, tunnel)) for tunnel in tunnels(config))
+    wanted = {link_name: options for link_name, options in tunnel_links if options is not None}
     if is_fan(config):
         wanted[f"{name}-fan"] = {"kind": "vxlan", "vxlan_port": _PORT, "vxlan_collect_metadata": 1}
     kept: dict[str, int] = {}
@@ -330,10 +330,10 @@ def _find_or_fail(ipr: IPRoute, name: str) -> int:
 def _ensure_ports(ipr: IPRoute, name: str, config: Mapping[str, str]) -> None:
     """Attach the external interfaces to a bridge, skipping those that do not exist yet."""
     for port in external_interfaces(config):
-        found = _find(ipr, port)
-        if found is None or ports.is_port_of(ipr, name, port):
+        index = _find(ipr, port)
+        if index is None or ports.is_port_of(ipr, name, port):
             continue
-        if any(_is_configured(entry) for entry in ipr.get_addr(index=found)):
+        if any(_is_configured(entry) for entry in ipr.get_addr(index=index)):
             raise DriverError("Only unconfigured network interfaces can be bridged")
         ports.join(ipr, name, port)
 

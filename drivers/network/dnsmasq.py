@@ -59,7 +59,7 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     wanted_raw = config.get("raw.dnsmasq", "") + "\n"
     command = command_line(network, directory, config)
     make_root_only(raw)
-    if any(word.startswith("--dhcp-leasefile=") for word in command):
+    if any(arg.startswith("--dhcp-leasefile=") for arg in command):
         make_root_only(directory / "dnsmasq.leases")
     if _running_command(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
         if not (directory / _SESSION).exists():  # Started by an earlier version.
@@ -96,7 +96,7 @@ def _create_hosts_directory(directory: Path) -> None:
     directory.mkdir(mode=0o755, exist_ok=True)
     user = next(iter(_users().values()), 0)
     entries = ((_OWNER, 7, 0), (_USER, 5, user), (_GROUP, 0, 0), (_MASK, 5, 0), (_OTHERS, 0, 0))
-    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *one) for one in entries)
+    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
     try:
         os.setxattr(directory, "system.posix_acl_access", acl)
     except OSError:  # The file system has no ACL support.
@@ -140,24 +140,24 @@ def _record_session(directory: Path) -> int:
 
 def _session_pids(session: int) -> list[int]:
     """Return the PIDs of all processes in a session. Blocks."""
-    found = []
+    pids = []
     for pid in process.pids():
         with suppress(OSError):
             if os.getsid(pid) == session:
-                found.append(pid)
-    return found
+                pids.append(pid)
+    return pids
 
 
-async def _kill(found: process.Process | None) -> None:
-    if found is not None:
-        found.signal(signal.SIGKILL)
-        await found.wait()
+async def _kill(proc: process.Process | None) -> None:
+    if proc is not None:
+        proc.signal(signal.SIGKILL)
+        await proc.wait()
 
 
 async def wait_for_exit(directory: Path) -> None:
     """Wait until a network's dnsmasq exits. Returns immediately if it is not running."""
-    if (found := _open(directory)) is not None:
-        await found.wait()
+    if (proc := _open(directory)) is not None:
+        await proc.wait()
 
 
 def is_running(directory: Path) -> bool:
@@ -233,28 +233,28 @@ def _dns(config: Mapping[str, str]) -> tuple[str, ...]:
 
 def _users() -> dict[str, int]:
     """Return the existing users that dnsmasq may run as, with their UIDs, in order of preference."""
-    found = {}
+    users = {}
     for name in _USERS:
         with suppress(KeyError):
-            found[name] = pwd.getpwnam(name).pw_uid
-    return found
+            users[name] = pwd.getpwnam(name).pw_uid
+    return users
 
 
 def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[StaticLease]) -> None:
     """Replace a network's static leases with `hosts`, and make a running dnsmasq reload them."""
-    folder = directory / "dnsmasq.hosts"
+    subdirectory = directory / "dnsmasq.hosts"
     wanted = host_files(config, hosts)
-    present = {path.name: path.read_text() for path in folder.iterdir()}
+    present = {path.name: path.read_text() for path in subdirectory.iterdir()}
     if wanted == present:
         return
     for name in present.keys() - wanted.keys():
-        (folder / name).unlink()
+        (subdirectory / name).unlink()
     for name, line in wanted.items():
         if present.get(name) != line:
-            (folder / name).write_text(line)
-            (folder / name).chmod(0o644)
-    if (found := _open(directory)) is not None:
-        found.signal(signal.SIGHUP)
+            (subdirectory / name).write_text(line)
+            (subdirectory / name).chmod(0o644)
+    if (proc := _open(directory)) is not None:
+        proc.signal(signal.SIGHUP)
 
 
 def host_files(config: Mapping[str, str], hosts: Iterable[StaticLease]) -> dict[str, str]:
@@ -297,18 +297,18 @@ def _running_command(directory: Path, pid: int = 0) -> list[str] | None:
         pid: Process to check instead of the one in the PID file.
     """
     try:
-        found = process.read_strings(pid or _read_pid(directory / _LINK), "cmdline", [0, *_users().values()])
+        cmdline = process.read_strings(pid or _read_pid(directory / _LINK), "cmdline", [0, *_users().values()])
     except (OSError, ValueError):
         return None
-    command = [os.fsdecode(word) for word in found[:-1]]
+    command = [os.fsdecode(arg) for arg in cmdline[:-1]]
     return command if any(f"--pid-file={directory / name}" in command for name in (_PID_FILE, _LINK)) else None
 
 
 def _open(directory: Path, pid: int = 0) -> process.Process | None:
     """Return a network's running dnsmasq process, or None. `pid` overrides the PID file."""
     try:
-        found = process.Process.open(pid or _read_pid(directory / _LINK))
+        proc = process.Process.open(pid or _read_pid(directory / _LINK))
     except (OSError, ValueError):
         return None
     # Check after opening the pidfd, so that PID reuse cannot go unnoticed.
-    return found if found and _running_command(directory, pid) and found.alive else None
+    return proc if proc and _running_command(directory, pid) and proc.alive else None

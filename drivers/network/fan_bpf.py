@@ -38,7 +38,7 @@ def attach_program(ipr: Any, link: int, config: Mapping[str, str]) -> None:
     spread = fan.from_config(config)
     program = _load(_program(spread, spread.host_number(IPv4Interface(config["ipv4.address"]).ip)))
     try:
-        if not [one for one in ipr.get_qdiscs(index=link) if one.get_attr("TCA_KIND") == "clsact"]:
+        if not [qdisc for qdisc in ipr.get_qdiscs(index=link) if qdisc.get_attr("TCA_KIND") == "clsact"]:
             ipr.tc("add", "clsact", link)
         options = {"fd": program, "name": "fan", "direct_action": True, "prio": 1, "handle": 1}
         ipr.tc("replace-filter", "bpf", link, parent=_EGRESS, **options)
@@ -90,8 +90,8 @@ def _program(fan: Fan, own: int) -> bytes:
     ]
     end = len(steps)
     linked = [
-        one if isinstance(one, bytes) else instruction(one[0], one[1], jump=end - at - 1, value=one[2])
-        for at, one in enumerate(steps)
+        step if isinstance(step, bytes) else instruction(step[0], step[1], jump=end - at - 1, value=step[2])
+        for at, step in enumerate(steps)
     ]
     return b"".join([*linked, instruction(0xB7, 0, value=_DROP), instruction(0x95)])
 

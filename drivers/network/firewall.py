@@ -32,8 +32,8 @@ def table(network: str) -> str:
 
 async def read() -> Ruleset:
     """Return the host's nftables tables, chains and rules, without set elements."""
-    found: Ruleset = json.loads(await run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]
-    return found
+    ruleset: Ruleset = json.loads(await run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]
+    return ruleset
 
 
 async def apply(network: str, config: Mapping[str, str]) -> None:
@@ -130,8 +130,8 @@ def _masquerade(network: str, config: Mapping[str, str], *, after: bool) -> Iter
         is_after = config.get(f"ipv{version}.nat.order") == "after"
         if is_true(config.get(f"ipv{version}.nat")) and is_after == after:
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network
-            leaving = f'oifname != "{network}" {FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}'
-            yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_MASQUERADE_PORTS}"
+            outbound = f'oifname != "{network}" {FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}'
+            yield f"{outbound} meta l4proto {{ tcp, udp }} masquerade to :{_MASQUERADE_PORTS}"
             # Behind an IPv6 authentication header, the rule above sees no ports but the kernel's NAT does.
-            yield f"{leaving} ct protocol {{ tcp, udp }} drop"
-            yield f"{leaving} masquerade"
+            yield f"{outbound} ct protocol {{ tcp, udp }} drop"
+            yield f"{outbound} masquerade"

@@ -54,11 +54,11 @@ def has_rules(listing: Ruleset, network: str, config: Mapping[str, str]) -> bool
 
 def _present(listing: Ruleset, network: str) -> dict[ChainId, list[int]]:
     """Return the handles of a network's existing accept rules, by chain."""
-    found: dict[ChainId, list[int]] = {}
+    handles: dict[ChainId, list[int]] = {}
     for rule in (item["rule"] for item in listing if "rule" in item):
         if rule.get("comment") == firewall.table(network):
-            found.setdefault((rule["family"], rule["table"], rule["chain"]), []).append(rule["handle"])
-    return found
+            handles.setdefault((rule["family"], rule["table"], rule["chain"]), []).append(rule["handle"])
+    return handles
 
 
 def _wanted(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[ChainId, list[str]]:
@@ -67,7 +67,7 @@ def _wanted(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[C
     for rule in (item["rule"] for item in listing if "rule" in item):
         if not rule.get("comment", "").startswith(firewall.table("")):
             rules.setdefault((rule["family"], rule["table"], rule["chain"]), []).append(rule)
-    found: dict[ChainId, list[str]] = {}
+    by_chain: dict[ChainId, list[str]] = {}
     for chain in (item["chain"] for item in listing if item.get("chain", {}).get("type") == "filter"):
         chain_id = chain["family"], chain["table"], chain["name"]
         is_other = chain["hook"] in _HOOKS and not chain["table"].startswith(firewall.table(""))
@@ -78,16 +78,16 @@ def _wanted(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[C
         ):
             continue
         if accepting := list(_accept_rules(network, config, chain["hook"], chain["family"])):
-            found[chain_id] = accepting
-    return found
+            by_chain[chain_id] = accepting
+    return by_chain
 
 
 def _accept_rules(network: str, config: Mapping[str, str], hook: str, family: str) -> Iterator[str]:
     """Yield a network's accept rules for one hook, in a form that iptables-nft can still parse in its own tables."""
     for version, match in firewall.required_matches(network, config, hook):
         if family in ("inet", firewall.FAMILY[version]):
-            which = f"meta nfproto ipv{version} " if family == "inet" else ""
-            yield f'{which}{match} counter accept comment "{firewall.table(network)}"'
+            family_match = f"meta nfproto ipv{version} " if family == "inet" else ""
+            yield f'{family_match}{match} counter accept comment "{firewall.table(network)}"'
 
 
 def _drops_by_default(chain: Mapping[str, Any], rules: list[dict[str, Any]]) -> bool:

@@ -58,7 +58,7 @@ class Interface:
 def all_interfaces() -> list[Interface]:
     """Return all interfaces of this network namespace, sorted by name and without addresses."""
     with IPRoute() as ipr:
-        return sorted((_describe(link) for link in ipr.get_links()), key=lambda found: found.name)
+        return sorted((_describe(link) for link in ipr.get_links()), key=lambda match: match.name)
 
 
 class InterfaceCache:
@@ -70,24 +70,24 @@ class InterfaceCache:
     def __init__(self) -> None:
         self._events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
         self._events.bind((0, _LINK_EVENTS))
-        self._found: list[Interface] | None = None
+        self._interfaces: list[Interface] | None = None
 
     async def read(self) -> list[Interface]:
         """Return all interfaces, rereading them only if a link has changed."""
-        if self._drain_events() or self._found is None:
-            self._found = await trio.to_thread.run_sync(all_interfaces)
-        return self._found
+        if self._drain_events() or self._interfaces is None:
+            self._interfaces = await trio.to_thread.run_sync(all_interfaces)
+        return self._interfaces
 
     def _drain_events(self) -> bool:
-        found = False
+        is_found = False
         while True:
             try:
                 self._events.recv(_EVENT_BYTES)
             except BlockingIOError:
-                return found
+                return is_found
             except OSError as error:
                 ignore_overflow(error)
-            found = True
+            is_found = True
 
 
 def names() -> set[str]:
@@ -103,11 +103,11 @@ def get_interface(name: str) -> Interface:
         DriverError: The interface does not exist.
     """
     with IPRoute() as ipr:
-        found = ipr.link_lookup(ifname=name)
-        if not found:
+        indexes = ipr.link_lookup(ifname=name)
+        if not indexes:
             raise DriverError(f"Interface '{name}' not found")
-        (link,) = ipr.get_links(found[0])
-        addresses = tuple(_address(entry) for entry in ipr.get_addr(index=found[0]))
+        (link,) = ipr.get_links(indexes[0])
+        addresses = tuple(_address(entry) for entry in ipr.get_addr(index=indexes[0]))
         return _describe(link, addresses)
 
 

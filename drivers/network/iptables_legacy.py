@@ -46,7 +46,7 @@ def _commands(network: str, config: Mapping[str, str], version: int) -> Iterator
     if network.encode() + b"\0" in rules:
         return
     for hook in _HOOKS:
-        needed = [match for one, match in firewall.required_matches(network, config, hook) if one == version]
+        needed = [match for label, match in firewall.required_matches(network, config, hook) if label == version]
         if needed and policies.get(hook) == _DROP:
             sides = dict.fromkeys(match.split()[0] for match in needed)
             yield from (f"{tool} -I {hook.upper()} {_SIDES[side]} {network} -j ACCEPT" for side in sides)
@@ -64,7 +64,7 @@ def _read(version: int) -> tuple[bytes, dict[str, int]]:
         request = struct.pack("32s I", b"filter", info[-1])
         rules = _getsockopt(sock, level, _GET_ENTRIES, request, start + info[-1])[start:]
         verdicts = {hook: rules[info[7 + number] + head + _TARGET :] for hook, number in _HOOKS.items()}
-        return rules, {hook: struct.unpack_from("i", found)[0] for hook, found in verdicts.items()}
+        return rules, {hook: struct.unpack_from("i", verdict)[0] for hook, verdict in verdicts.items()}
     return b"", {}
 
 

@@ -46,13 +46,13 @@ async def _subscribe(protocol: int, groups: int) -> AsyncIterator[bytes]:
 
 
 def _message_types(data: bytes) -> set[int]:
-    found: set[int] = set()
+    types: set[int] = set()
     while len(data) >= 16:
         length, kind = struct.unpack_from("=IH", data)
         if kind >> 8 == _SUBSYSTEM:
-            found.add(kind & 0xFF)
+            types.add(kind & 0xFF)
         data = data[max(length + 3 & ~3, 16) :]
-    return found
+    return types
 
 
 def ignore_overflow(error: OSError) -> None:

@@ -85,8 +85,8 @@ class Network:
         Args:
             rules: The current nftables ruleset, or None to skip the firewall checks.
         """
-        if found := bridge.describe_drift(self.name, self._effective_config, interfaces):
-            return found
+        if drift := bridge.describe_drift(self.name, self._effective_config, interfaces):
+            return drift
         if not self.is_dnsmasq_healthy:
             return "its dnsmasq has exited"
         if rules is None:

@@ -111,6 +111,6 @@ def drop_link_local(port: str) -> None:
 
 
 def _write_sysctls(files: Iterable[str], interface: str, value: str) -> None:
-    for file in (Path("/proc/sys/net", one.format(interface)) for one in files):
+    for file in (Path("/proc/sys/net", file.format(interface)) for file in files):
         if file.exists():  # Missing if the host has no IPv6.
             file.write_text(value)

@@ -20,12 +20,12 @@ def default_subnet() -> str:
         above = [route.get_attr("RTA_OIF") for route in ipr.get_default_routes(family=_IPV4)]
         if not above:
             raise DriverError("No default gateway for IPv4")
-        found = {_address(entry).network for entry in ipr.get_addr(family=_IPV4, index=above[0], scope=_GLOBAL)}
-    if len(found) > 1:
+        subnets = {_address(entry).network for entry in ipr.get_addr(family=_IPV4, index=above[0], scope=_GLOBAL)}
+    if len(subnets) > 1:
         raise DriverError("More than one IPv4 subnet on default interface")
-    if not found:
+    if not subnets:
         raise DriverError("No IPv4 subnet on default interface")
-    return str(found.pop())
+    return str(subnets.pop())
 
 
 def address_and_mtu(underlay: IPv4Network) -> tuple[IPv4Address, int]:

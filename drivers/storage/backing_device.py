@@ -75,7 +75,7 @@ async def enable_direct_io(file: Path) -> None:
     try:
         await run("losetup", "--direct-io=on", await loop_of(file))
     except DriverError as error:
-        logger.info("could not enable direct I/O for a pool's loop file", file=str(file), why=str(error))
+        logger.info("could not enable direct I/O for a pool's loop file", file=str(file), reason=str(error))
 
 
 def block_device(source: str) -> Path:

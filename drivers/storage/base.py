@@ -256,8 +256,8 @@ class Driver(ABC):
 
     async def gauges(self) -> list[Gauge]:
         """Return the fill level of each resource that the pool can run out of."""
-        found = await self.resources()
-        return [Gauge(found.used / (found.total or 1))]
+        usage = await self.resources()
+        return [Gauge(usage.used / (usage.total or 1))]
 
     async def backing_file_gauges(self) -> list[Gauge]:
         """Return the fill level of the host file system that holds the pool's sparse loop file, if it has one."""
@@ -284,13 +284,13 @@ class Driver(ABC):
 
     @abstractmethod
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: "Driver | None" = None, still: Freezer | None = None
+        self, source: Volume, target: Volume, *, origin: "Driver | None" = None, freezer: Freezer | None = None
     ) -> Path:
         """Create the volume `target` as a copy of `source` and return its path.
 
         Args:
             origin: Pool that contains `source`. Defaults to this pool.
-            still: Freezes a container that runs on the source, so that the copy is consistent.
+            freezer: Freezes a container that runs on the source, so that the copy is consistent.
         """
 
     async def copy_volumes(
@@ -299,15 +299,17 @@ class Driver(ABC):
         targets: Sequence[Volume],
         *,
         origin: "Driver | None" = None,
-        still: Freezer | None = None,
+        freezer: Freezer | None = None,
     ) -> None:
         """Copy several related volumes, creating either all of them or none.
 
-        Snapshots come first, oldest first. `still` applies to the last volume. See `copy_volume`.
+        Snapshots come first, oldest first. `freezer` applies to the last volume. See `copy_volume`.
         """
         async with Rollback() as undo:
             for source, target in reversed(list(zip(sources, targets, strict=True))):
-                await self.copy_volume(source, target, origin=origin, still=still if source == sources[-1] else None)
+                await self.copy_volume(
+                    source, target, origin=origin, freezer=freezer if source == sources[-1] else None
+                )
                 undo.add(f"remove {target}", self.delete_volume, target)
 
     @abstractmethod
@@ -381,24 +383,24 @@ class StreamingDriver(Driver):
         targets: Sequence[Volume],
         *,
         origin: Driver | None = None,
-        still: Freezer | None = None,
+        freezer: Freezer | None = None,
     ) -> None:
         if not (
             isinstance(origin, type(self))
             and self._prefers_streams(origin)
             and all([await self._can_receive(*pair, origin) for pair in zip(sources, targets, strict=True)])
         ):
-            await super().copy_volumes(sources, targets, origin=origin, still=still)
+            await super().copy_volumes(sources, targets, origin=origin, freezer=freezer)
             return
         async with Rollback() as undo, aclosing(origin.send(sources)) as blocks:
             for target in targets:
                 if await self.has_volume(target):
                     raise DriverError(f"Cannot create {target}: {self.location(target)} already exists")
                 undo.add(f"remove {target}", self.delete_volume, target)
-            async with still() if still else nullcontext():
+            async with freezer() if freezer else nullcontext():
                 first = await anext(blocks)
-            async with aclosing(tar_transfer.prepend(first, blocks)) as whole:
-                await self.receive(targets, whole)
+            async with aclosing(tar_transfer.prepend(first, blocks)) as stream:
+                await self.receive(targets, stream)
 
 
 def restrict_to_root(directory: Path) -> None:

@@ -222,12 +222,12 @@ class MountingDriver(Driver):
             yield
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, freezer: Freezer | None = None
     ) -> Path:
         origin = origin or self
         if origin.mount_point == self.mount_point and await self._can_clone(source, target):
             async with self._creating(target):
-                async with still() if still else nullcontext():
+                async with freezer() if freezer else nullcontext():
                     await self._clone(source, target)
                 await self._expose(target)
             return self.path(target)
@@ -235,7 +235,7 @@ class MountingDriver(Driver):
             await self.create_volume(await self._sized_for_copy(target, source, origin))
             undo.add(f"remove {target}", self.delete_volume, target)
             async with origin.mounted(source) as files, self.mounted(target) as path:
-                await fsutil.copy_into_empty(files, path, limit=origin.config.get("rsync.bwlimit", ""), still=still)
+                await fsutil.copy_into_empty(files, path, limit=origin.config.get("rsync.bwlimit", ""), freezer=freezer)
                 await fsutil.sync(path)
         return self.path(target)
 

@@ -55,7 +55,7 @@ _KINDS = {
 
 async def make(device: Path, kind: str, *, is_zeroed: bool) -> None:
     """Create an empty file system. With `is_zeroed`, zeroing is skipped, since it would use space in a thin pool."""
-    await run(*(word.format(zeroed=is_zeroed) for word in _KINDS[kind].make), device)
+    await run(*(arg.format(zeroed=is_zeroed) for arg in _KINDS[kind].make), device)
 
 
 async def mount(device: Path, path: Path, options: str) -> None:

@@ -38,24 +38,24 @@ _INITIAL_FREEZE = 0.2
 """Seconds to keep a container frozen initially, in case the entire copy finishes in that time."""
 
 
-async def copy_into_empty(source: Path, target: Path, *, limit: str = "", still: Freezer | None = None) -> None:
+async def copy_into_empty(source: Path, target: Path, *, limit: str = "", freezer: Freezer | None = None) -> None:
     """Copy a tree into an empty directory with cp, falling back to the slower rsync if cp fails.
 
     Args:
         limit: `rsync.bwlimit` of the source's pool.
-        still: Freezes a running source container to get a consistent copy. A small one stays frozen throughout; a large
+        freezer: Freezes a running source container for consistency. A small one stays frozen throughout; a large
             one runs during the first pass and is frozen for the final one. The container can hang the first pass with a
             FIFO, so that pass is abandoned if the container stops.
     """
-    if still is None:
+    if freezer is None:
         await _fill(source, target, limit)
-    elif not await _first_pass(source, target, limit, still):
+    elif not await _first_pass(source, target, limit, freezer):
         await prepare_for_rsync(target)
-        async with still():
+        async with freezer():
             await copy(source, target, limit=limit)
 
 
-async def _first_pass(source: Path, target: Path, limit: str, still: Freezer) -> bool:
+async def _first_pass(source: Path, target: Path, limit: str, freezer: Freezer) -> bool:
     """Make a first copy of a running container's files, freezing the container only briefly at the start.
 
     Returns:
@@ -75,13 +75,13 @@ async def _first_pass(source: Path, target: Path, limit: str, still: Freezer) ->
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        async with still():
+        async with freezer():
             nursery.start_soon(work)  # Only once frozen: freezing can take seconds, during which files change.
             with trio.move_on_after(_INITIAL_FREEZE):
                 await ended.wait()
             in_time = is_copied
         nursery.start_soon(cancel_after, ended.wait)
-        nursery.start_soon(cancel_after, still.wait_stopped)
+        nursery.start_soon(cancel_after, freezer.wait_stopped)
     return in_time
 
 
@@ -129,8 +129,8 @@ async def prepare_for_rsync(path: Path) -> None:
     await trio.to_thread.run_sync(require_no_mounts, path)
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
     await trio.to_thread.run_sync(_clear_flags, path)
-    unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG_PATH_PATTERN, ")")
-    await sandbox.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
+    unsupported = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG_PATH_PATTERN, ")")
+    await sandbox.run("find", "/tree", "-xdev", *unsupported, "-delete", writes={"/tree": path})
 
 
 async def size(path: Path, *, changed_since: float = 0.0) -> int:

@@ -45,11 +45,9 @@ def expiry(value: str, start: datetime) -> datetime:
         ValueError: The expression is malformed.
     """
     terms = value.split()
-    if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", word) for word in terms) or len({w[-1] for w in terms}) < len(
-        terms
-    ):
+    if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", arg) for arg in terms) or len({w[-1] for w in terms}) < len(terms):
         raise ValueError("Invalid expiry expression: use numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
-    counts = {word[-1]: int(word[:-1]) for word in terms}
+    counts = {arg[-1]: int(arg[:-1]) for arg in terms}
     year, month = divmod((start.year + counts.pop("y", 0)) * 12 + start.month - 1 + counts.pop("m", 0), 12)
     try:
         rest = timedelta(days=start.day - 1, seconds=sum(count * _SECONDS[unit] for unit, count in counts.items()))

@@ -27,6 +27,6 @@ async def of_file_system(path: Path) -> list[Gauge]:
 
     Free space that files cannot use is excluded: a small btrfs can be full at half of its size.
     """
-    found = await trio.to_thread.run_sync(os.statvfs, path)
-    blocks, inodes = found.f_blocks - found.f_bfree, found.f_files - found.f_ffree
-    return [Gauge(blocks / (blocks + found.f_bavail or 1)), Gauge(inodes / (found.f_files or 1), "inodes")]
+    statvfs = await trio.to_thread.run_sync(os.statvfs, path)
+    blocks, inodes = statvfs.f_blocks - statvfs.f_bfree, statvfs.f_files - statvfs.f_ffree
+    return [Gauge(blocks / (blocks + statvfs.f_bavail or 1)), Gauge(inodes / (statvfs.f_files or 1), "inodes")]

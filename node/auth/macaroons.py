@@ -39,9 +39,9 @@ def discharge_required(
     known = bakery.ThirdPartyStore()
     known.add_info(server, bakery.ThirdPartyInfo(bakery.LATEST_VERSION, bakery.PublicKey.deserialize(public_key)))
     user = checkers.Caveat(location=server, condition="is-authenticated-user")
-    asked = {httpbakery.BAKERY_PROTOCOL_HEADER: headers.get(httpbakery.BAKERY_PROTOCOL_HEADER.lower())}
+    requested = {httpbakery.BAKERY_PROTOCOL_HEADER: headers.get(httpbakery.BAKERY_PROTOCOL_HEADER.lower())}
     macaroon = _oven(secret, key=bakery.generate_key(), location=server, locator=known).macaroon(
-        max(1, httpbakery.request_version(asked)),  # The library cannot create version 0 macaroons.
+        max(1, httpbakery.request_version(requested)),  # The library cannot create version 0 macaroons.
         datetime.now(UTC).replace(tzinfo=None) + timedelta(seconds=seconds),
         [checkers.need_declared_caveat(user, ["username"])],
         [bakery.LOGIN_OP],
@@ -57,14 +57,16 @@ def authenticated_user(headers: Mapping[str, str], secret: str) -> str:
         return ""
     try:
         logins = httpbakery.extract_macaroons({"Macaroons": presented})
-        return next((name for one in logins if (name := _user(one, secret))), "")
+        return next((name for login in logins if (name := _user(login, secret))), "")
     except Exception as error:  # The input is untrusted, and the library's parsers can raise anything.
         logger.debug("client sent a malformed macaroon", error=repr(error))
         return ""
 
 
 def _user(macaroons: list[Any], secret: str) -> str:
-    thirds = [one.caveat_id_bytes for macaroon in macaroons for one in macaroon.caveats if not one.first_party()]
+    thirds = [
+        caveat.caveat_id_bytes for macaroon in macaroons for caveat in macaroon.caveats if not caveat.first_party()
+    ]
     if len(set(thirds)) != len(thirds):
         # The library follows every reference: 30 discharges that each name the next one twice would take years.
         return ""
@@ -73,10 +75,10 @@ def _user(macaroons: list[Any], secret: str) -> str:
     declared = checkers.infer_declared_from_conditions(conditions, checker.namespace())
     context = checkers.context_with_operations(checkers.AuthContext(), [bakery.LOGIN_OP.action])
     context = checkers.context_with_declared(context, declared)
-    refused = [why for one in conditions if (why := checker.check_first_party_caveat(context, one))]
+    refused = [failure for condition in conditions if (failure := checker.check_first_party_caveat(context, condition))]
     name: str = declared.get("username", "")
     if refused or operations != [bakery.LOGIN_OP] or not _NAME.fullmatch(name):
-        logger.debug("invalid login macaroon", name=name, why=refused)
+        logger.debug("invalid login macaroon", name=name, reason=refused)
         return ""
     return name
 

@@ -75,7 +75,7 @@ class CandidLogins:
         """Return the logged-in user as NAME or NAME@DOMAIN, or "" if there is no valid login from an allowed domain."""
         secret, _revision = rules.secret(self._store.view())
         name: str = _macaroons().authenticated_user(headers, secret) if secret else ""
-        domains = [one.strip() for one in self._settings.get("candid.domains").split(",") if one.strip()]
+        domains = [domain.strip() for domain in self._settings.get("candid.domains").split(",") if domain.strip()]
         return name if not domains or name.partition("@")[2] in domains else ""
 
     async def challenge(self, headers: Mapping[str, str]) -> tuple[int, bytes, dict[str, str]]:
@@ -93,32 +93,32 @@ class CandidLogins:
         # Otherwise an identity server that is no longer trusted could authorize a login.
         if not secret or now != revision:
             raise Unavailable("The login configuration has just changed: try again")
-        answer: tuple[int, bytes, dict[str, str]] = _macaroons().discharge_required(
+        response: tuple[int, bytes, dict[str, str]] = _macaroons().discharge_required(
             headers, server, public_key, secret, self._settings.number("candid.expiry")
         )
-        return answer
+        return response
 
     async def _key_of(self, server: str) -> str:
         """Return the identity server's public key. The result is cached, and concurrent callers share one request."""
         async with self._key_lock:
-            asked, until, _answer = self._key_cache
-            if asked != server or trio.current_time() > until:
-                answer = await self._fetch_key(server)
-                rest = _FAILURE_TTL if isinstance(answer, NodeError) else _KEY_TTL
-                self._key_cache = (server, trio.current_time() + rest, answer)
-            answer = self._key_cache[2]
-        if isinstance(answer, NodeError):
+            cached_server, until, _answer = self._key_cache
+            if cached_server != server or trio.current_time() > until:
+                response = await self._fetch_key(server)
+                rest = _FAILURE_TTL if isinstance(response, NodeError) else _KEY_TTL
+                self._key_cache = (server, trio.current_time() + rest, response)
+            response = self._key_cache[2]
+        if isinstance(response, NodeError):
             raise Unavailable(
-                f"Login is unavailable: cannot get the public key of the identity server {server}: {answer}"
+                f"Login is unavailable: cannot get the public key of the identity server {server}: {response}"
             )
-        return answer
+        return response
 
     async def _fetch_key(self, server: str) -> str | NodeError:
         options = http_client.ConnectionOptions(proxies=Proxies.from_settings(self._settings.get))
         with trio.move_on_after(_KEY_FETCH_TIMEOUT):
             try:
-                answer = await http_client.fetch(f"{server.rstrip('/')}/discharge/info", options, limit=2**16)
-                key = answer.decode(_Info).public_key
+                response = await http_client.fetch(f"{server.rstrip('/')}/discharge/info", options, limit=2**16)
+                key = response.decode(_Info).public_key
                 SERVER_KEYS.check("candid.api.key", key)
                 return key or NodeError("the server returned an empty key")
             except InvalidKey as error:
@@ -201,8 +201,8 @@ class Authenticator:
 
     def is_key_revoked(self, number: int, fingerprint: str) -> bool:
         """Return whether a key fingerprint is no longer listed in the given member's record."""
-        found = self._store.view().get(MEMBERS, str(number))
-        return found is not None and fingerprint not in (found.fingerprint, found.next_fingerprint)
+        member = self._store.view().get(MEMBERS, str(number))
+        return member is not None and fingerprint not in (member.fingerprint, member.next_fingerprint)
 
     def member_of(self, fingerprint: str) -> int:
         """Return the ID of the member that owns a key fingerprint, including joining members.

@@ -56,10 +56,10 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
 
     def ask(values: dict[str, str]) -> Any:
         try:
-            found = entries.find(disk, entries.parse_query(values, View(contents.state)), [tail])
+            matches = entries.find(disk, entries.parse_query(values, View(contents.state)), [tail])
         except Invalid as error:
             raise ApiError(str(error)) from error
-        return msgspec.to_builtins(found)
+        return msgspec.to_builtins(matches)
 
     print_history(collect(ask, wanted), style, diff)
 

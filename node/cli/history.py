@@ -119,13 +119,13 @@ def _format_diff(row: dict[str, Any]) -> str:
     lines = [f"{row['index']}  {row['at']}  {row['author']}  member {row['member']}", row["request"]]
     for change in row["changes"]:
         lines += [f"  {change['key']}", *(f"    {line}" for line in _difference(change["before"], change["after"]))]
-    lines += [f"  {one['action']} {one['source']}" for one in row["events"]]
+    lines += [f"  {event['action']} {event['source']}" for event in row["events"]]
     return "\n".join(map(escape_unprintable, lines)) + "\n"
 
 
 def _difference(before: Any, after: Any) -> list[str]:
     """Return the lines of a unified diff between two records, rendered as YAML."""
-    old, new = ([] if one is None else _lines(one) for one in (before, after))
+    old, new = ([] if side is None else _lines(side) for side in (before, after))
     compared = list(difflib.unified_diff(old, new, lineterm="", n=2))
     return [line for line in compared if not line.startswith(("---", "+++", "@@"))]
 

@@ -144,7 +144,7 @@ def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
 
 def _new_bridge(client: Client) -> str | None:
     """Return the first free name `lxdbrN`, or None if there is a managed network or the default profile has a NIC."""
-    managed = {one["name"]: one["managed"] for one in client.request("GET", "/1.0/networks?recursion=1")}
+    managed = {network["name"]: network["managed"] for network in client.request("GET", "/1.0/networks?recursion=1")}
     devices = client.request("GET", "/1.0/profiles/default")["devices"].values()
     if any(managed.values()) or any(device.get("type") == "nic" for device in devices):
         return None

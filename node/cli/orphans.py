@@ -28,15 +28,15 @@ def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str])
     Without NAME, everything is recovered.
     """
     client = Client(state_directory(directory))
-    found = _choose(client, names)
-    for item in found:
+    selected = _choose(client, names)
+    for item in selected:
         click.echo(f"{item['name']}: {item['source'] or 'not possible, ' + item['problem']}")
-    able = [item["name"] for item in found if not item["problem"]]
-    if dry_run or not able:
+    adoptable = [item["name"] for item in selected if not item["problem"]]
+    if dry_run or not adoptable:
         return
     if not yes:
         click.confirm("Adopt them?", abort=True)
-    _run_action(client, "adopt", able)
+    _run_action(client, "adopt", adoptable)
 
 
 @click.command()
@@ -50,16 +50,16 @@ def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]
     NAME is required and has the same form as for `adopt`.
     """
     client = Client(state_directory(directory))
-    found = _choose(client, names)
-    for item in found:
+    selected = _choose(client, names)
+    for item in selected:
         click.echo(item["name"])
-    if dry_run or not found:
+    if dry_run or not selected:
         return
     if not names:
         raise ApiError("specify what to delete: lxd-node forget NAME...")
     if not yes:
         click.confirm("Permanently delete their data?", abort=True)
-    _run_action(client, "forget", [item["name"] for item in found])
+    _run_action(client, "forget", [item["name"] for item in selected])
 
 
 def _choose(client: Client, names: Sequence[str]) -> list[dict[str, Any]]:
@@ -74,14 +74,14 @@ def _choose(client: Client, names: Sequence[str]) -> list[dict[str, Any]]:
         return list(items)
     chosen: set[str] = set()
     for name in names:
-        meant = [item["name"] for item in items if name in (item["name"], _short(item["name"]))]
-        if len(meant) != 1:
+        matches = [item["name"] for item in items if name in (item["name"], _short(item["name"]))]
+        if len(matches) != 1:
             raise ApiError(
-                f"{name} is ambiguous: it may be {' or '.join(meant)}"
-                if meant
+                f"{name} is ambiguous: it may be {' or '.join(matches)}"
+                if matches
                 else f"no unknown volume is named {name}"
             )
-        chosen |= {item["name"] for item in items if _belongs(item["name"], meant[0])}
+        chosen |= {item["name"] for item in items if _belongs(item["name"], matches[0])}
     return [item for item in items if item["name"] in chosen]
 
 

@@ -53,7 +53,7 @@ def _text(value: object) -> str:
 
 def escape_unprintable(text: str) -> str:
     """Escape non-printable characters, so that untrusted text cannot send control sequences to the terminal."""
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+    return "".join(item if item.isprintable() else ascii(item)[1:-1] for item in text)
 
 
 @contextmanager
@@ -69,5 +69,5 @@ def show_dropped(lost: Sequence[str]) -> None:
     """Print the objects that will be dropped from the cluster database. Their data stays on disk."""
     if lost:
         click.echo("Dropped from the database (the data stays on disk):")
-    for one in sorted(lost):
-        click.echo(f"  {escape_unprintable(one)}")
+    for member in sorted(lost):
+        click.echo(f"  {escape_unprintable(member)}")

@@ -68,12 +68,12 @@ def _open_backup_file(file: Path) -> BinaryIO:
     read the old file or have it open.
     """
     with suppress(FileNotFoundError):
-        found = file.lstat()
-        if not stat.S_ISREG(found.st_mode) and found.st_uid not in (0, os.geteuid()):
+        stat_result = file.lstat()
+        if not stat.S_ISREG(stat_result.st_mode) and stat_result.st_uid not in (0, os.geteuid()):
             raise ApiError(f"{file} is not a regular file and is owned by another user: choose another name")
-        is_link = stat.S_ISLNK(found.st_mode)
+        is_link = stat.S_ISLNK(stat_result.st_mode)
         is_output = is_link and file.exists() and file.samefile("/proc/self/fd/1")  # Never unlink /dev/stdout.
-        is_stream = not stat.S_ISREG(found.st_mode) and file.exists() and not file.is_file()
+        is_stream = not stat.S_ISREG(stat_result.st_mode) and file.exists() and not file.is_file()
         if is_output or is_stream:
             return file.open("wb")
         file.unlink()

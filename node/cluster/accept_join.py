@@ -64,8 +64,8 @@ class JoinResponse(msgspec.Struct):
 def peer_infos(members: list[Member]) -> list[PeerInfo]:
     """Return the addresses and keys with which a joining server connects to and authenticates the given members."""
     return [
-        PeerInfo(one.number, one.address, one.fingerprint, one.presents_own_key, one.next_fingerprint)
-        for one in members
+        PeerInfo(member.number, member.address, member.fingerprint, member.presents_own_key, member.next_fingerprint)
+        for member in members
     ]
 
 
@@ -80,10 +80,12 @@ def resolve_member(
         peers: The members as reported by the cluster.
         cluster_certificate: The cluster certificate in PEM format.
     """
-    found = find_member(view, number)
-    if found is not None:
-        return found.address, pins(view, found)
-    return next(((one.address, one.pins(cluster_certificate)) for one in peers if one.number == number), ("", set()))
+    member = find_member(view, number)
+    if member is not None:
+        return member.address, pins(view, member)
+    return next(
+        ((peer.address, peer.pins(cluster_certificate)) for peer in peers if peer.number == number), ("", set())
+    )
 
 
 ResourceConfigs = Mapping[str, tuple[str, Mapping[str, str]]]

@@ -72,14 +72,14 @@ async def watch_clocks(raft: RaftNode) -> None:
     while True:
         await raft.wait_until_leader()
         await trio.sleep(POLL_INTERVAL)
-        found = skewed_clocks(raft.skews())
-        for number in found.keys() - known:
+        skewed = skewed_clocks(raft.skews())
+        for number in skewed.keys() - known:
             name = name_of(View(raft.state), number)
-            logger.warning("a member's clock is wrong", member=name, clock=f"{found[number]} the leader's")
-        known = set(found)
+            logger.warning("a member's clock is wrong", member=name, clock=f"{skewed[number]} the leader's")
+        known = set(skewed)
 
 
 def skewed_clocks(skews: Mapping[int, float]) -> dict[int, str]:
     """Return a description of the skew, by member ID, for each clock that differs too much from the leader's."""
-    beyond = {number: skew for number, skew in skews.items() if abs(skew) > MAX_CLOCK_SKEW}
-    return {number: f"{abs(skew):.1f} s {'ahead of' if skew > 0 else 'behind'}" for number, skew in beyond.items()}
+    excessive = {number: skew for number, skew in skews.items() if abs(skew) > MAX_CLOCK_SKEW}
+    return {number: f"{abs(skew):.1f} s {'ahead of' if skew > 0 else 'behind'}" for number, skew in excessive.items()}

@@ -102,7 +102,7 @@ class Join:
     def number_of(self, fingerprint: str) -> int:
         """Return the ID of the member with this key fingerprint, or 0. This works before the database has arrived."""
         known = self._accepted.members if self._accepted else []
-        return next((one.number for one in known if fingerprint in one.keys), 0)
+        return next((resource.number for resource in known if fingerprint in resource.keys), 0)
 
     async def serve_raft(self, stream: trio.abc.Stream, number: int, key: str) -> None:
         """Serve an incoming Raft connection from a cluster member, if the new Raft node has been created."""
@@ -197,7 +197,7 @@ class Join:
         if self._node.log is not before:
             await self._resources.remove_created_by_join(self._node.store.view(), self._node.member, before)
 
-    async def _roll_back(self, log: RaftNode, member: int, shown: KeyPair) -> None:
+    async def _roll_back(self, log: RaftNode, member: int, presented: KeyPair) -> None:
         """Roll back a failed join on this server, restoring its previous database and certificate."""
         node = self._node
         if node.store.log is not log:
@@ -206,11 +206,11 @@ class Join:
         if self._session is not None:
             await self._sessions.discard(self._session)
         keypair.remove(node.directory, "cluster")
-        self._endpoints.set_certificate(shown)
+        self._endpoints.set_certificate(presented)
 
 
-def _definitions(found: Mapping[str, tuple[str, Mapping[str, str]]]) -> list[JoinResource]:
-    return [JoinResource(name, dict(config), driver) for name, (driver, config) in sorted(found.items())]
+def _definitions(definitions: Mapping[str, tuple[str, Mapping[str, str]]]) -> list[JoinResource]:
+    return [JoinResource(name, dict(config), driver) for name, (driver, config) in sorted(definitions.items())]
 
 
 def _join_error_message(message: str) -> str:

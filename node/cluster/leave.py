@@ -109,13 +109,13 @@ class ClusterLeave:
         This covers containers, custom volumes, orphaned volumes, and pools that cannot be scanned.
         """
         node, view = self._node, self._node.store.view()
-        found = [record.name for _id, record in view.all(CONTAINERS) if record.member == node.member]
+        container_names = [record.name for _id, record in view.all(CONTAINERS) if record.member == node.member]
         storage = self._resources.storage
         if (
             node.local_state.get(_DEPARTURES, self._membership, _ResetIntent) is None
         ):  # Otherwise it has unmounted them itself.
-            found += storage.unmounted(view)
-        return sorted({*found, *storage.custom_volumes(view, node.member), *await storage.orphan_paths(view)})
+            container_names += storage.unmounted(view)
+        return sorted({*container_names, *storage.custom_volumes(view, node.member), *await storage.orphan_paths(view)})
 
     @property
     def _membership(self) -> str:

@@ -154,24 +154,24 @@ class Membership:
     def _check_resources(self, tx: Tx, joiner: JoinPayload) -> None:
         if joiner.member_config:
             return
-        pools = {one.name: (one.driver, one.config) for one in joiner.pools}
-        networks = {one.name: ("", one.config) for one in joiner.networks}
+        pools = {resource.name: (resource.driver, resource.config) for resource in joiner.pools}
+        networks = {resource.name: ("", resource.config) for resource in joiner.networks}
         check_resources_match("storage pool", self._resources.storage.definitions(tx), pools)
         check_resources_match("network", self._resources.networks.definitions(tx), networks)
 
     # Resynchronizing a member that lost its database
 
-    async def begin_resync(self, number: int, life: str | None) -> ResyncResponse | str:
+    async def begin_resync(self, number: int, incarnation: str | None) -> ResyncResponse | str:
         """Record that a member has lost its database, and return the parameters with which it resynchronizes.
 
         Args:
-            life: The member's fencing token, `Member.life`. Older versions send none. If it is outdated, nothing
+            incarnation: The member's fencing token, `Member.life`. Older versions send none. If it is outdated, nothing
                 changes and the current token is returned instead.
         """
         node = self._node
         try:
             await node.store.transact(
-                lambda tx: member_db.demote_after_data_loss(tx, number, life),
+                lambda tx: member_db.demote_after_data_loss(tx, number, incarnation),
                 requestor=f"member:{number}",
                 request="record lost database",
             )
@@ -181,7 +181,7 @@ class Membership:
         except member_db.IncarnationMismatch as present:
             return str(present)
         identity = msgspec.structs.replace(node.log.identity, member=number)
-        others = [one for one in member_db.members(node.store.view()) if one.number != number]
+        others = [member for member in member_db.members(node.store.view()) if member.number != number]
         return ResyncResponse(identity, node.log.status().term, node.log.state.index, peer_infos(others))
 
     # Joining: this server's side
@@ -261,8 +261,10 @@ class Membership:
         if peer.fingerprint and (number := trust.member_of(peer.fingerprint)):
             await serve(number)
         elif peer.fingerprint and (number := trust.reported_member_of(peer.fingerprint)):
-            disowned = partial(trust.wait_until_unconfirmed, peer.fingerprint, number)
-            await run_until(partial(serve, number), disowned)  # It may also turn out to be a former member.
+            wait_until_unconfirmed = partial(trust.wait_until_unconfirmed, peer.fingerprint, number)
+            await run_until(
+                partial(serve, number), wait_until_unconfirmed
+            )  # It may also turn out to be a former member.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.notify_removed(stream, number)
         else:

@@ -73,11 +73,13 @@ class PreviousDatabase:
         """Return this database's metadata for a volume on this server, or None."""
         try:
             if volume.kind is Kind.CUSTOM:
-                there = volumes_db.all_volumes(self.view, self.view.get_by_name(POOLS, pool)[0])
-                was = next(
-                    one for _id, one in there if to_driver_volume(one) == volume and self._can_access(pool, one.member)
+                existing = volumes_db.all_volumes(self.view, self.view.get_by_name(POOLS, pool)[0])
+                stored = next(
+                    vol
+                    for _id, vol in existing
+                    if to_driver_volume(vol) == volume and self._can_access(pool, vol.member)
                 )
-                return OrphanMetadata(was, f"as in {self.name}")
+                return OrphanMetadata(stored, f"as in {self.name}")
             if volume.kind is Kind.CUSTOM_SNAPSHOT:
                 return self._find_snapshot(pool, volume.name)
             return self._find_container(pool, *volume.name.split("/"))
@@ -99,12 +101,12 @@ class PreviousDatabase:
         id, record = self.view.get_by_name(CONTAINERS, name)
         if record.pool != pool or not self._can_access(pool, record.member):
             return None
-        found = expand(self.view, id)
+        instance = expand(self.view, id)
         if snapshot:
-            found = snapshot_db.as_container(self.view, id, snapshot_db.find(self.view, id, snapshot)[1])
-        if self.is_stale and (found.container.ephemeral or privileged_settings_of_container(self.view, found)):
+            instance = snapshot_db.as_container(self.view, id, snapshot_db.find(self.view, id, snapshot)[1])
+        if self.is_stale and (instance.container.ephemeral or privileged_settings_of_container(self.view, instance)):
             return None
-        return OrphanMetadata(backup_format.to_backup_instance(found), f"as in {self.name}", id)
+        return OrphanMetadata(backup_format.to_backup_instance(instance), f"as in {self.name}", id)
 
 
 def previous_databases(directory: Path) -> Iterator[PreviousDatabase]:
@@ -131,8 +133,8 @@ def recover_metadata(
         DriverError: A container volume has no valid rootfs, or no database knows a volume snapshot.
     """
     for store in known:
-        if found := store.find(pool, volume):
-            return _with_detected_idmap(found, path, host) if store.is_stale else found
+        if record := store.find(pool, volume):
+            return _with_detected_idmap(record, path, host) if store.is_stale else record
     if volume.kind is Kind.CUSTOM_SNAPSHOT:
         raise DriverError(
             "no previous database records which volume this snapshot belongs to: save any data you need, then "
@@ -153,13 +155,13 @@ def recover_metadata(
 
 def _with_detected_idmap(former: OrphanMetadata, path: Path, host: Range | None) -> OrphanMetadata:
     """Return recovered metadata with the ID map that the files actually have. A stale map would shift them twice."""
-    was = former.record
-    if isinstance(was, BackupInstance):
+    previous = former.record
+    if isinstance(previous, BackupInstance):
         key = "volatile.last_state.idmap"
-        maps = {key: _detect_disk_idmap(rootfs_of(path), host, was.config.get(key, ""))}
+        maps = {key: _detect_disk_idmap(rootfs_of(path), host, previous.config.get(key, ""))}
     else:
-        maps = dict.fromkeys(IDMAP_KEYS, _detect_disk_idmap(path, host, was.config.get(LAST_MAP, "")))
-    return replace(former, record=msgspec.structs.replace(was, config={**was.config, **maps}))
+        maps = dict.fromkeys(IDMAP_KEYS, _detect_disk_idmap(path, host, previous.config.get(LAST_MAP, "")))
+    return replace(former, record=msgspec.structs.replace(previous, config={**previous.config, **maps}))
 
 
 def _infer_container(name: str, volume: Path, host: Range | None) -> BackupInstance:

@@ -71,8 +71,8 @@ class Orphans:
         """Return all orphaned volumes, each with the result that adopting it would have."""
         tx = Tx(self._node.log.state)  # One dry-run transaction for all, since a snapshot needs its container.
 
-        async def write(found: _Orphan, recovered: OrphanMetadata) -> None:
-            self._write_records(tx, found, recovered)
+        async def write(orphan: _Orphan, recovered: OrphanMetadata) -> None:
+            self._write_records(tx, orphan, recovered)
 
         return await self._for_each(await self._find_all(), write)
 
@@ -81,17 +81,19 @@ class Orphans:
         await self._node.wait_until_ready()
         storage = self._storage
 
-        async def take(found: _Orphan, recovered: OrphanMetadata) -> None:
+        async def take(orphan: _Orphan, recovered: OrphanMetadata) -> None:
             id = await self._node.store.transact(
-                lambda tx: self._write_records(tx, found, recovered), requestor=requestor, request=f"adopt {found.name}"
+                lambda tx: self._write_records(tx, orphan, recovered),
+                requestor=requestor,
+                request=f"adopt {orphan.name}",
             )
-            if storage.shared.is_shared(found.pool):  # It may not be active on any member.
-                await storage.driver(found.pool).activate(found.volume)
-            if found.volume.kind is Kind.CONTAINER:
-                storage.link(found.volume.name, storage.container_path(found.pool, found.volume.name))
+            if storage.shared.is_shared(orphan.pool):  # It may not be active on any member.
+                await storage.driver(orphan.pool).activate(orphan.volume)
+            if orphan.volume.kind is Kind.CONTAINER:
+                storage.link(orphan.volume.name, storage.container_path(orphan.pool, orphan.volume.name))
                 await self._containers.runner.reattach(id)
-            elif found.volume.kind is Kind.SNAPSHOT:
-                storage.snapshots.link(found.pool, found.volume.name.partition("/")[0])
+            elif orphan.volume.kind is Kind.SNAPSHOT:
+                storage.snapshots.link(orphan.pool, orphan.volume.name.partition("/")[0])
 
         async with self._locked_orphans(names) as volumes:
             return await self._for_each(volumes, take)
@@ -102,14 +104,14 @@ class Orphans:
         done = []
         async with self._locked_orphans(names) as volumes:
             running = await self._containers.runner.driver.running_names()
-            for found in volumes:
-                item = OrphanResult(found.name, "deleted")
+            for orphan in volumes:
+                item = OrphanResult(orphan.name, "deleted")
                 try:
-                    if found.volume.kind is Kind.CONTAINER and found.volume.name in running:
+                    if orphan.volume.kind is Kind.CONTAINER and orphan.volume.name in running:
                         raise NodeError("the container is running: adopt it, then stop and delete it")
-                    await self._delete(found)
+                    await self._delete(orphan)
                 except (NodeError, DriverError) as error:
-                    item = OrphanResult(found.name, problem=str(error))
+                    item = OrphanResult(orphan.name, problem=str(error))
                 done.append(item)
         return done
 
@@ -129,23 +131,23 @@ class Orphans:
             if self._node.locks.is_any_object_held:
                 # A volume that is being renamed has a name with no record yet.
                 raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
-            chosen = [found for found in await self._find_all() if found.name in names]
-            for found in chosen:
-                _check_not_reserved(self._node.store.view(), found)
+            chosen = [orphan for orphan in await self._find_all() if orphan.name in names]
+            for orphan in chosen:
+                _check_not_reserved(self._node.store.view(), orphan)
             yield chosen
 
-    async def _delete(self, found: _Orphan) -> None:
+    async def _delete(self, orphan: _Orphan) -> None:
         """Delete an orphaned volume, and its symlink unless that points to a same-named container in another pool."""
-        driver = self._storage.driver(found.pool)
-        await driver.delete_volume(found.volume)
-        container = found.volume.name.partition("/")[0]
-        link = self._node.directory / DIRECTORIES[found.volume.kind][0] / container
-        target = driver.path(Volume(found.volume.kind, container))
+        driver = self._storage.driver(orphan.pool)
+        await driver.delete_volume(orphan.volume)
+        container = orphan.volume.name.partition("/")[0]
+        link = self._node.directory / DIRECTORIES[orphan.volume.kind][0] / container
+        target = driver.path(Volume(orphan.volume.kind, container))
         if link.is_symlink() and link.readlink() == target and not target.exists():
             link.unlink()
 
     async def _find_all(self) -> list[_Orphan]:
-        return [_Orphan(*one) for one in await self._storage.all_orphans(self._node.store.view())]
+        return [_Orphan(*orphan) for orphan in await self._storage.all_orphans(self._node.store.view())]
 
     async def _for_each(
         self, volumes: list[_Orphan], work: Callable[[_Orphan, OrphanMetadata], Awaitable[None]]
@@ -157,89 +159,89 @@ class Orphans:
             else []
         )
         done, host = [], self._containers.runner.range
-        for found in volumes:
+        for orphan in volumes:
             try:
-                async with self._storage.driver(found.pool).mounted(found.volume) as path:
+                async with self._storage.driver(orphan.pool).mounted(orphan.volume) as path:
                     recovered = await trio.to_thread.run_sync(
-                        orphan_metadata.recover_metadata, found.pool, found.volume, path, stores, host
+                        orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host
                     )
-                await work(found, recovered)
-                done.append(OrphanResult(found.name, recovered.source))
+                await work(orphan, recovered)
+                done.append(OrphanResult(orphan.name, recovered.source))
             except (NodeError, DriverError) as error:
-                done.append(OrphanResult(found.name, problem=str(error)))
+                done.append(OrphanResult(orphan.name, problem=str(error)))
         return done
 
-    def _write_records(self, tx: Tx, found: _Orphan, recovered: OrphanMetadata) -> str:
+    def _write_records(self, tx: Tx, orphan: _Orphan, recovered: OrphanMetadata) -> str:
         """Write the records for an orphaned volume, and return the ID of its container or custom volume.
 
         Raises:
             NodeError: The volume cannot be adopted.
         """
         if isinstance(recovered.record, Custom):
-            pool_id, pool = tx.get_by_name(POOLS, found.pool)
+            pool_id, pool = tx.get_by_name(POOLS, orphan.pool)
             fresh = msgspec.structs.replace(recovered.record, member=self._node.member)
             id = volumes_db.reserve(tx, pool_id, pool, fresh)
             volumes_db.mark_created(tx, pool_id, id)
             return id
         if isinstance(recovered.record, VolumeSnapshot):
-            return self._write_snapshot(tx, found, recovered.volume, recovered.record)
-        saved = _adapt_to_cluster(tx, recovered.record, found.pool)
-        if found.volume.kind is Kind.SNAPSHOT:
-            id = self._parent_container_id(tx, found)
+            return self._write_snapshot(tx, orphan, recovered.volume, recovered.record)
+        saved = _adapt_to_cluster(tx, recovered.record, orphan.pool)
+        if orphan.volume.kind is Kind.SNAPSHOT:
+            id = self._parent_container_id(tx, orphan)
             snapshot_db.add(tx, id, importer.snapshot_from_backup(tx, saved))
             return id
-        _check_name(tx, found)
+        _check_name(tx, orphan)
         id = recovered.id if recovered.id and tx.get(CONTAINERS, recovered.id) is None else str(uuid.uuid4())
         instance_db.reserve(tx, id, importer.spec_from_backup(saved.name, saved, ""), self._containers.host, "")
         instance_db.mark_created(tx, id)
         return id
 
-    def _write_snapshot(self, tx: Tx, found: _Orphan, volume: str, snapshot: VolumeSnapshot) -> str:
-        id = volumes_db.find(tx, {"pool": found.pool, "source": volume}, self._node.member)
+    def _write_snapshot(self, tx: Tx, orphan: _Orphan, volume: str, snapshot: VolumeSnapshot) -> str:
+        id = volumes_db.find(tx, {"pool": orphan.pool, "source": volume}, self._node.member)
         if id is None:
             raise NodeError(f"there is no volume {volume} on this pool")
         check_name_available(tx, id, snapshot.name)
-        tx.put(VOLUME_SNAPSHOTS, found.volume.name, snapshot, id)
+        tx.put(VOLUME_SNAPSHOTS, orphan.volume.name, snapshot, id)
         return id
 
-    def _parent_container_id(self, tx: Tx, found: _Orphan) -> str:
+    def _parent_container_id(self, tx: Tx, orphan: _Orphan) -> str:
         """Return the ID of the container to which an orphaned snapshot belongs.
 
         Raises:
             NodeError: This member has no such container in the snapshot's pool.
         """
-        name = found.volume.name.partition("/")[0]
+        name = orphan.volume.name.partition("/")[0]
         id = tx.find(KIND, name)
         record = tx.get(CONTAINERS, id) if id else None
-        if id is None or record is None or (record.member, record.pool) != (self._node.member, found.pool):
+        if id is None or record is None or (record.member, record.pool) != (self._node.member, orphan.pool):
             raise NodeError(f"there is no container {name} on this pool")
         return id
 
 
-def _check_not_reserved(view: View, found: _Orphan) -> None:
+def _check_not_reserved(view: View, orphan: _Orphan) -> None:
     """Raise NodeError if an apparently orphaned volume may belong to an unfinished rename or move.
 
     In a shared pool, that operation may be running on another member.
     """
-    name, is_custom = found.volume.name.partition("/")[0], found.volume.kind is Kind.CUSTOM
+    name, is_custom = orphan.volume.name.partition("/")[0], orphan.volume.kind is Kind.CUSTOM
     if name_reservations.is_reserved(view, name) if is_custom else container_name_reservations.is_reserved(view, name):
-        raise NodeError(f"{found.name} may belong to an unfinished rename or move, which its member will complete")
+        raise NodeError(f"{orphan.name} may belong to an unfinished rename or move, which its member will complete")
 
 
-def _check_name(tx: Tx, found: _Orphan) -> None:
+def _check_name(tx: Tx, orphan: _Orphan) -> None:
     """Raise NodeError if an existing container has the same name as an orphaned one."""
-    name = found.volume.name
+    name = orphan.volume.name
     if tx.find(KIND, name) is not None:
         member = name_of(tx, instance_db.owner(tx, name))
         raise NodeError(
             f"a container {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
-            f"adopt this volume, or delete this volume (lxd-node forget {found.name})"
+            f"adopt this volume, or delete this volume (lxd-node forget {orphan.name})"
         )
 
 
 def _adapt_to_cluster(tx: Tx, saved: BackupInstance, pool: str) -> BackupInstance:
     """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
     names = [name for name in saved.profiles if tx.find(PROFILE, name) is not None]
-    there = [profile for _, profile in find_profiles_for_create(tx, names)]
-    devices = snapshot_db.with_root_pool(saved.devices, overlay(there, {}, saved.devices)[1], pool)
+    existing = [profile for _, profile in find_profiles_for_create(tx, names)]
+    devices = snapshot_db.with_root_pool(saved.devices, overlay(existing, {}, saved.devices)[1], pool)
     return msgspec.structs.replace(saved, profiles=names, devices=devices)

@@ -77,8 +77,10 @@ STALE_MARKER = "older-than-host"
 
 def kept_databases(directory: Path) -> dict[int, Path]:
     """Return the paths of the replaced databases in a state directory, by their numeric suffix."""
-    found = {path.name.removeprefix(KEPT_PREFIX): path for path in directory.glob(f"{KEPT_PREFIX}*") if path.is_dir()}
-    return {int(number): path for number, path in found.items() if number.isdigit()}
+    directories = {
+        path.name.removeprefix(KEPT_PREFIX): path for path in directory.glob(f"{KEPT_PREFIX}*") if path.is_dir()
+    }
+    return {int(number): path for number, path in directories.items() if number.isdigit()}
 
 
 class RaftSupervisor:

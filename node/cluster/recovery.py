@@ -141,10 +141,10 @@ class Recovery:
     async def _recover(self) -> RecoveryResult:
         node, view = self._node, self._node.store.view()
         others = {member.number: member for member in member_db.members(view) if member.number != node.member}
-        standings = {} if self._sign_of_life({}) else await self._probe_members(others)
-        if sign := self._sign_of_life(standings):
+        positions = {} if self._sign_of_life({}) else await self._probe_members(others)
+        if sign := self._sign_of_life(positions):
             raise Invalid(f"{sign}: nothing to recover here")
-        survivors = [(others[number], standing) for number, standing in standings.items() if standing is not None]
+        survivors = [(others[number], position) for number, position in positions.items() if position is not None]
         self._check_newest_log(survivors)
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
         session = await self._begin(contents, contents.identity.epoch + 1, self._become_sole_member)
@@ -165,7 +165,7 @@ class Recovery:
             The last response of each member that was reached. None means that it no longer regards this server as a
                 member.
         """
-        standings: dict[int, RaftPosition | None] = {}
+        positions: dict[int, RaftPosition | None] = {}
         is_alive = trio.Event()
 
         async def probe(number: int) -> None:
@@ -173,10 +173,10 @@ class Recovery:
                 # An unreachable member may have a newer log, so the caller is told which were reached. A member that
                 # does not know this server yet has an older log.
                 with suppress(NodeError):
-                    answer = await self._node.peers.request(number, "GET", "/internal/cluster/standing")
-                    is_rejected = answer.status == 403
-                    standings[number] = None if is_rejected else msgspec.convert(answer.metadata(), RaftPosition)
-                if self._sign_of_life(standings):
+                    response = await self._node.peers.request(number, "GET", "/internal/cluster/standing")
+                    is_rejected = response.status == 403
+                    positions[number] = None if is_rejected else msgspec.convert(response.metadata(), RaftPosition)
+                if self._sign_of_life(positions):
                     is_alive.set()
                 await trio.sleep(PROBE_INTERVAL)
 
@@ -186,29 +186,29 @@ class Recovery:
             with trio.move_on_after(PROBE_DURATION):
                 await is_alive.wait()
             nursery.cancel_scope.cancel()
-        return standings
+        return positions
 
-    def _sign_of_life(self, standings: Mapping[int, RaftPosition | None]) -> str:
+    def _sign_of_life(self, positions: Mapping[int, RaftPosition | None]) -> str:
         """Return a message with the evidence that the cluster is alive without a recovery, or "" if there is none."""
         view, own, members = self._node.store.view(), self.raft_position(), self._node.log.status().members
-        known = {**standings, self._node.member: own}
-        for number, standing in known.items():
+        known = {**positions, self._node.member: own}
+        for number, position in known.items():
             name = member_db.name_of(view, number)
-            if standing is None:
+            if position is None:
                 return f"{name} responds, and this server is no longer a member of its cluster"
-            if standing.recovering and standing is not own:
+            if position.recovering and position is not own:
                 return f"{name} is currently being recovered"
-            if standing.leader and standing.epoch == own.epoch:
-                return f"The cluster has a majority and {member_db.name_of(view, standing.leader)} is the leader"
-        whole = [number for number, standing in known.items() if standing and standing.epoch == own.epoch]
-        voters = [member_db.name_of(view, number) for number in sorted(whole) if number in members.voters]
+            if position.leader and position.epoch == own.epoch:
+                return f"The cluster has a majority and {member_db.name_of(view, position.leader)} is the leader"
+        intact = [number for number, position in known.items() if position and position.epoch == own.epoch]
+        voters = [member_db.name_of(view, number) for number in sorted(intact) if number in members.voters]
         if len(voters) >= members.quorum:
             return f"The cluster has a majority, which will elect a leader by itself (responding: {', '.join(voters)})"
         return ""
 
-    def _check_newest_log(self, standings: list[tuple[Member, RaftPosition]]) -> None:
+    def _check_newest_log(self, positions: list[tuple[Member, RaftPosition]]) -> None:
         own = self.raft_position()
-        for member, other in standings:
+        for member, other in positions:
             if (other.epoch, Position(other.term, other.index)) > (own.epoch, Position(own.term, own.index)):
                 raise PreconditionFailed(
                     f"{member.name} ({member.address}) has a newer Raft log than this member (index "
@@ -254,7 +254,7 @@ class Recovery:
         change = tx.transaction("recovery", f"epoch {epoch}", self._node.member)
         return await self._sessions.start_from(lambda target: recovery.start_new_epoch(target, contents, epoch, change))
 
-    async def _adopt(self, session: RaftSession, contents: Contents, asked: list[str]) -> RecoveryResult:
+    async def _adopt(self, session: RaftSession, contents: Contents, requested: list[str]) -> RecoveryResult:
         """Switch this member to the database of the new epoch, and keep the previous one."""
         node, epoch = self._node, session.log.identity.epoch
         self._resources.containers.keep_unknown(View(session.log.state))
@@ -264,7 +264,7 @@ class Recovery:
         node.switch_raft_node(session.log, node.member)
         self._sessions.start_tasks()
         kept = self._sessions.keep_previous(epoch)  # Do this last: the member works even if it fails.
-        return RecoveryResult(epoch, contents.position.index, contents.commit, str(kept), asked)
+        return RecoveryResult(epoch, contents.position.index, contents.commit, str(kept), requested)
 
     def _become_sole_member(self, tx: Tx, *, is_backup: bool = False) -> None:
         """Make this server the only member. A restored backup keeps this member's records, however old they are."""

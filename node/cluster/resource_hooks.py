@@ -65,12 +65,12 @@ class ResourceManagers:
 
     def check_empty(self, view: View, own: int) -> None:
         """Raise Invalid if a joining server has containers, images or custom volumes, whose records would be lost."""
-        found = {
+        by_kind = {
             "containers": [record.name for _id, record in view.all(CONTAINERS)],
             "images": self.images.fingerprints(view),
             "custom volumes": self.storage.custom_volumes(view, own),
         }
-        if kept := [f"{kind}: {', '.join(names)}" for kind, names in found.items() if names]:
+        if kept := [f"{kind}: {', '.join(names)}" for kind, names in by_kind.items() if names]:
             raise Invalid(f"This server still has {' and '.join(kept)}. Delete them, then join")
 
     async def create_all_on_host(self) -> None:
@@ -85,8 +85,8 @@ class ResourceManagers:
         marked as its pool's. A pool with volumes is always kept.
         """
         former = {(pool.name, _source(pool, before.identity.member)) for _id, pool in View(before.state).all(POOLS)}
-        found = {pool.name for _id, pool in view.all(POOLS) if (pool.name, _source(pool, own)) in former}
-        await self.storage.remove_all_from_host(only_created_by_join=True, kept=found)
+        matching_pools = {pool.name for _id, pool in view.all(POOLS) if (pool.name, _source(pool, own)) in former}
+        await self.storage.remove_all_from_host(only_created_by_join=True, kept=matching_pools)
         await self.networks.remove_all_from_host(only_created_by_join=True)
 
     async def remove_all_from_host(self) -> None:
@@ -126,6 +126,6 @@ def _drop_volumes(tx: Tx, pool: str) -> None:
     for id, volume in list(tx.all(VOLUMES, pool)):
         if volume.phase != "created":
             volumes_db.delete_records(tx, pool, id)
-        for one, snapshot in list(tx.all(VOLUME_SNAPSHOTS, id)):
+        for snap, snapshot in list(tx.all(VOLUME_SNAPSHOTS, id)):
             if snapshot.phase != "created":
-                tx.delete(VOLUME_SNAPSHOTS, one, id)
+                tx.delete(VOLUME_SNAPSHOTS, snap, id)

@@ -72,13 +72,13 @@ class ResyncResponse(msgspec.Struct, frozen=True):
     members: list[PeerInfo] = []
 
 
-async def persist_membership(notes: LocalState, raft: RaftNode) -> None:
+async def persist_membership(local_state: LocalState, raft: RaftNode) -> None:
     """Save the member list to a local state file whenever it changes, until cancelled."""
     async with raft.watch(MEMBERS.name) as changes:
         while True:
             pause = inf
             try:
-                _save_membership(notes, raft)
+                _save_membership(local_state, raft)
             except OSError as error:  # A full disk must not crash the daemon.
                 logger.warning("failed to save the list of cluster members, will retry", error=str(error))
                 pause = WRITE_RETRY_INTERVAL
@@ -86,20 +86,22 @@ async def persist_membership(notes: LocalState, raft: RaftNode) -> None:
                 await anext(changes)
 
 
-def _save_membership(notes: LocalState, raft: RaftNode) -> None:
+def _save_membership(local_state: LocalState, raft: RaftNode) -> None:
     view, identity = View(raft.state), raft.identity
     if not is_clustered(view):
-        notes.delete(KIND, NAME)
+        local_state.delete(KIND, NAME)
         return
     membership = SavedMembership(identity, peer_infos(members(view)))
-    if notes.get(KIND, NAME, SavedMembership) != membership:
-        notes.put(KIND, NAME, membership)
+    if local_state.get(KIND, NAME, SavedMembership) != membership:
+        local_state.put(KIND, NAME, membership)
 
 
-def load_membership(notes: LocalState) -> SavedMembership | None:
+def load_membership(local_state: LocalState) -> SavedMembership | None:
     """Return the saved identity and the list of other members, or None if this server has no other members."""
-    membership = notes.get(KIND, NAME, SavedMembership)
-    others = [one for one in membership.members if one.number != membership.identity.member] if membership else []
+    membership = local_state.get(KIND, NAME, SavedMembership)
+    others = (
+        [member for member in membership.members if member.number != membership.identity.member] if membership else []
+    )
     return replace(membership, members=others) if membership and others else None
 
 
@@ -144,7 +146,7 @@ class Resync:
         Returns None if the cluster turns out to have excluded this member.
         """
         start = self._start = await self._get_start_position()
-        others = [one.number for one in start.members]
+        others = [member.number for member in start.members]
         session = self._session = await self._sessions.start_resync(
             start.identity, others, term=start.term, index=start.index, dial=self._dial
         )
@@ -186,7 +188,10 @@ class Resync:
         Members are matched by ID or by key, since a rejoined member has a new ID.
         """
         return all(
-            start and any(one.number == other.number or one.fingerprint == other.fingerprint for one in start.members)
+            start
+            and any(
+                member.number == other.number or member.fingerprint == other.fingerprint for member in start.members
+            )
             for number, start in self._responses.items()
             if number != other.number
         )
@@ -217,17 +222,17 @@ class Resync:
         if start is None or start.members:
             return start
         # The first release sends no member list, and other members may have been downgraded to it too.
-        return replace(start, members=[replace(one, proves=False) for one in self._membership.members])
+        return replace(start, members=[replace(member, proves=False) for member in self._membership.members])
 
-    async def _report_loss(self, other: PeerInfo, life: str) -> ResyncResponse | str | None:
+    async def _report_loss(self, other: PeerInfo, incarnation: str) -> ResyncResponse | str | None:
         """Report the database loss to one member, and return its response. None means that this server was removed."""
-        path = f"/internal/cluster/refetch?life={quote(life, safe='')}"
+        path = f"/internal/cluster/refetch?life={quote(incarnation, safe='')}"
         stream = await dial_member(self._directory, other.address, other.pins(self._cluster_certificate))
         try:
-            answer = await request(stream, "POST", path, limit=_MAX_RESPONSE_SIZE)
+            response = await request(stream, "POST", path, limit=_MAX_RESPONSE_SIZE)
         finally:
             await trio.aclose_forcefully(stream)
-        return None if answer.status == 404 else msgspec.convert(answer.metadata(), ResyncResponse | str)
+        return None if response.status == 404 else msgspec.convert(response.metadata(), ResyncResponse | str)
 
     async def _dial(self, number: int) -> trio.abc.Stream:
         return await dial_raft(self._directory, partial(self._resolve_member, number))

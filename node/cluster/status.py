@@ -32,7 +32,7 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
         "outdated": outdated_message(view, status.needs_level) if status.needs_level else "",
         "excluded": node.store.exclusion_reason,
         "wrong_clocks": {
-            member_db.name_of(view, one): words for one, words in health.skewed_clocks(node.log.skews()).items()
+            member_db.name_of(view, member): number for member, number in health.skewed_clocks(node.log.skews()).items()
         },
         "certificate": keypair.validity(node.server_keypair.certificate),
         "raft": {

@@ -70,7 +70,7 @@ async def _step(node: Node, raft: RaftNode) -> None:
 
 async def _expire_stalled_joins(node: Node, removals: MemberRemovals, raft: RaftNode) -> None:
     for number in [number for number, age in raft.liveness().items() if age > JOIN_TIMEOUT]:
-        if (found := find_member(node.store.view(), number)) and found.phase == "joining":
+        if (member := find_member(node.store.view(), number)) and member.phase == "joining":
             await node.store.transact(partial(removals.discard_join, number=number), requestor=AUTHOR, request=REQUEST)
 
 
@@ -92,8 +92,8 @@ def _plan_inputs(node: Node, raft: RaftNode) -> tuple[int, set[int], frozenset[i
 def _online_members(raft: RaftNode) -> set[int]:
     """Return this member and the connected members that were heard from very recently."""
     ages = raft.liveness()
-    heard = {number for number in raft.status().connected if ages.get(number, PROMOTE_WITHIN) < PROMOTE_WITHIN}
-    return heard | {raft.identity.member}
+    recently_seen = {number for number in raft.status().connected if ages.get(number, PROMOTE_WITHIN) < PROMOTE_WITHIN}
+    return recently_seen | {raft.identity.member}
 
 
 def _has_majority(raft: RaftNode, change: membership.VoteChange) -> bool:
@@ -121,8 +121,8 @@ async def _probe_disks(node: Node, raft: RaftNode, change: membership.VoteChange
 
 
 def _touch(tx: Tx, number: int) -> None:
-    if (found := find_member(tx, number)) is not None:
-        tx.put(MEMBERS, str(number), found)
+    if (member := find_member(tx, number)) is not None:
+        tx.put(MEMBERS, str(number), member)
 
 
 def _apply_vote_change(tx: Tx, change: membership.VoteChange, planned_on: dict[str, Member]) -> None:

@@ -45,7 +45,7 @@ def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config
     tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
 
 
-def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, me: int) -> str:
+def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, local_member: int) -> str:
     """Begin creating a network or storage pool on all members, and return its ID.
 
     The resource is either new or already defined on every member. `fresh.config` may contain member-specific keys only
@@ -65,7 +65,7 @@ def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, me: int) -> str:
     else:
         id = _name(resource_type, tx, fresh.name)
     if own:
-        parts[str(me)] = MemberState(config=own)
+        parts[str(local_member)] = MemberState(config=own)
     shared = {key: value for key, value in config.items() if key not in own}
     tx.put(resource_type.table, id, msgspec.structs.replace(fresh, config=shared, phase="creating", parts=parts))
     return id
@@ -201,8 +201,8 @@ def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
         return
     # Include members without recorded state: one may have stopped after creating the resource but before reporting it.
     parts = {str(number): record.member_state(number) for number in participating_member_ids(tx)}
-    condemned = msgspec.structs.replace(record, phase="deleting", version=record.version + 1, parts=parts)
-    tx.put(resource_type.table, id, condemned)
+    deleting = msgspec.structs.replace(record, phase="deleting", version=record.version + 1, parts=parts)
+    tx.put(resource_type.table, id, deleting)
 
 
 def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: int | None) -> None:
@@ -265,7 +265,7 @@ def remove_member(resource_type: ResourceType[D], tx: Tx, number: int) -> None:
     Records whose deletion was waiting only for that member are deleted.
     """
     for id, record in list(tx.all(resource_type.table)):
-        parts = {one: part for one, part in record.parts.items() if one != str(number)}
+        parts = {member: part for member, part in record.parts.items() if member != str(number)}
         if not parts and record.phase == "deleting":
             tx.delete(resource_type.table, id)
         elif parts != record.parts:

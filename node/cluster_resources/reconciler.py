@@ -80,8 +80,8 @@ class ResourceReconciler(ABC, Generic[D]):
 
     def _ids(self) -> Iterable[str]:
         # Deletions first: a new resource may have taken the name, and with it the location on the host.
-        found = list(self._node.store.view().all(self._resource_type.table))
-        return [id for id, _record in sorted(found, key=lambda item: item[1].phase != "deleting")]
+        records = list(self._node.store.view().all(self._resource_type.table))
+        return [id for id, _record in sorted(records, key=lambda item: item[1].phase != "deleting")]
 
     async def reconcile(self, id: str) -> None:
         """Create, update or remove a network or pool on this host to match its record, and record the result.
@@ -134,18 +134,18 @@ class ResourceReconciler(ABC, Generic[D]):
 
     async def _remove(self, id: str, record: D) -> None:
         self._applied_versions.pop(id, None)
-        me = self._node.member
-        if str(me) not in record.parts or not await self._is_removal_confirmed(id):
+        local_member = self._node.member
+        if str(local_member) not in record.parts or not await self._is_removal_confirmed(id):
             return
         try:
             await self._node.watermark.advance()
             await self.remove_from_host(record)
         except Exception as error:
-            part = msgspec.structs.replace(record.member_state(me), reason=str(error), seen=record.version)
+            part = msgspec.structs.replace(record.member_state(local_member), reason=str(error), seen=record.version)
             await self._report(id, part)
             raise
         request = f"remove member state of {self._resource_type.kind} {record.name}"
-        await self._write(request, lambda tx: db.drop_member_state(self._resource_type, tx, id, me))
+        await self._write(request, lambda tx: db.drop_member_state(self._resource_type, tx, id, local_member))
 
     async def _is_removal_confirmed(self, id: str) -> bool:
         """Return whether this member must still remove a network or pool, according to an up-to-date read.
@@ -204,13 +204,13 @@ class ResourceReconciler(ABC, Generic[D]):
             NodeError: The resource has changed in the meantime. The leader finalizes for a partitioned member, and the
                 failure reasons are not kept.
         """
-        begun, name = self._node.store.view().get(self._resource_type.table, id), self._name(id)
+        initial, name = self._node.store.view().get(self._resource_type.table, id), self._name(id)
         await self._wait_until(id, lambda record: db.is_reported(record, self._reachable()), limit, wait_for_local=True)
         reachable = self._reachable()
 
         def rule(tx: Tx) -> dict[str, str]:
             record = tx.get(self._resource_type.table, id)
-            if begun is None or record is None or record.phase == "deleting" or record.version != begun.version:
+            if initial is None or record is None or record.phase == "deleting" or record.version != initial.version:
                 raise self._superseded_error(name)
             return db.finalize(self._resource_type, tx, id, reachable)
 
@@ -301,9 +301,9 @@ class ResourceReconciler(ABC, Generic[D]):
             Unavailable: This member's own result did not arrive in time.
         """
         async with self._node.log.watch(self._resource_type.table.name) as changes:
-            begun = trio.current_time()
+            started = trio.current_time()
             while (record := self._node.store.view().get(self._resource_type.table, id)) is not None:
-                waited = trio.current_time() - begun
+                waited = trio.current_time() - started
                 waits = wait_for_local and not db.is_reported(record, [self._node.member])
                 if is_done(record) or (waited >= limit and not waits):
                     return record
@@ -329,8 +329,8 @@ class ResourceReconciler(ABC, Generic[D]):
         while True:
             await raft.wait_until_leader()
             await trio.sleep(_FINALIZE_INTERVAL)
-            found, now = self._node.store.view().all(self._resource_type.table), trio.current_time()
-            unfinished = {(id, record.version): record for id, record in found if db.is_unfinished(record)}
+            records, now = self._node.store.view().all(self._resource_type.table), trio.current_time()
+            unfinished = {(id, record.version): record for id, record in records if db.is_unfinished(record)}
             since = {key: since.get(key, now) for key in unfinished}
             due = {key for key, record in unfinished.items() if not self._may_be_awaited(record, now - since[key])}
             for id, _version in sorted(due & before):
@@ -364,8 +364,8 @@ class ResourceReconciler(ABC, Generic[D]):
 
         The configuration has only the cluster-wide keys.
         """
-        found = db.required_for_join(self._resource_type, view or self._node.store.view())
-        return {name: (getattr(record, "driver", ""), dict(record.config)) for name, record in found.items()}
+        records = db.required_for_join(self._resource_type, view or self._node.store.view())
+        return {name: (getattr(record, "driver", ""), dict(record.config)) for name, record in records.items()}
 
     def member_keys(self, view: View) -> Iterator[tuple[str, str]]:
         """Yield (network or pool name, key) for each member-specific key that a joining member may set.

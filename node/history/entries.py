@@ -160,45 +160,45 @@ def find(disk: Disk, query: HistoryQuery, more: Sequence[list[Chunk]] = ()) -> Q
     end = rows[-1].index if rows else max((chunk.index for chunk in seen), default=begin)
     seen.sort(key=lambda chunk: chunk.after)
     gaps = [(begin, seen[0].after)] if seen and query.forward else []
-    gaps += [(one.index, other.after) for one, other in pairwise(seen)]
+    gaps += [(first.index, other.after) for first, other in pairwise(seen)]
     return QueryResult(rows, [(max(a, begin), b) for a, b in gaps if a < b and b > begin and a < end])
 
 
 def _first(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
     """Return the oldest matching history entries. `segments` must be ordered oldest first."""
-    found: list[Entry] = []
+    matches: list[Entry] = []
     for chunks in segments:
-        for one in _candidates(chunks, query):
-            found += _rows(one, query)
-            if len(found) >= query.limit:
-                return found
-    return found
+        for entry in _candidates(chunks, query):
+            matches += _rows(entry, query)
+            if len(matches) >= query.limit:
+                return matches
+    return matches
 
 
 def _last(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
     """Return the newest matching history entries in chronological order. `segments` must be ordered newest first."""
-    found = deque[Entry]()
+    matches = deque[Entry]()
     for chunks in segments:
-        for one in reversed(list(_candidates(chunks, query))):
-            found.extendleft(reversed(_rows(one, query)))
-            if len(found) >= query.limit:
-                return list(found)[-query.limit :]
-    return list(found)
+        for entry in reversed(list(_candidates(chunks, query))):
+            matches.extendleft(reversed(_rows(entry, query)))
+            if len(matches) >= query.limit:
+                return list(matches)[-query.limit :]
+    return list(matches)
 
 
 def _candidates(chunks: Iterable[Chunk], query: HistoryQuery) -> Iterator[HistoryEntry]:
     for chunk in chunks:
         if chunk.at < query.since_at:
             continue
-        for one in chunk.entries:
-            if one.index > query.since and (query.until is None or one.index <= query.until):
-                yield one
+        for entry in chunk.entries:
+            if entry.index > query.since and (query.until is None or entry.index <= query.until):
+                yield entry
 
 
-def _rows(one: HistoryEntry, query: HistoryQuery) -> list[Entry]:
+def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
     return [
-        render(one.index, place, transaction, before)
-        for place, (transaction, before) in enumerate(one.transactions())
+        render(entry.index, position, transaction, before)
+        for position, (transaction, before) in enumerate(entry.transactions())
         if query.since_at <= transaction.at <= query.until_at
         and query.author in ("", transaction.author)
         and (not query.object or _concerns(transaction, query))
@@ -260,11 +260,11 @@ def _key(write: Any) -> str:
     return f"{write.table}/{write.group}/{write.name}"
 
 
-def render(index: int, place: int, transaction: Transaction, before: Iterable[bytes | None]) -> Entry:
+def render(index: int, position: int, transaction: Transaction, before: Iterable[bytes | None]) -> Entry:
     """Render a committed transaction as a history entry."""
     return Entry(
         index,
-        place,
+        position,
         datetime.fromtimestamp(transaction.at, UTC).isoformat(),
         transaction.author,
         transaction.member,
@@ -278,7 +278,7 @@ def render(index: int, place: int, transaction: Transaction, before: Iterable[by
             for write, old in zip(transaction.writes, before, strict=True)
             if write.table != COMMIT_MARKERS.name
         ],
-        [{"action": one.action, "source": one.source, "context": one.context} for one in transaction.events],
+        [{"action": event.action, "source": event.source, "context": event.context} for event in transaction.events],
     )
 
 

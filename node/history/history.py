@@ -124,7 +124,7 @@ class History:
                 "cannot read a history file; its entries are missing on this member", error=str(raft.history.read_error)
             )
         missed = set(self._others(raft))
-        async with raft.watch(SETTINGS.name) as news:
+        async with raft.watch(SETTINGS.name) as changes:
             while True:
                 try:
                     await raft.history.prune(self._oldest())
@@ -135,7 +135,7 @@ class History:
                 except OSError as error:  # Not fatal.
                     logger.warning("failed to prune or backfill the history", error=str(error))
                 with trio.move_on_after(BACKFILL_RETRY if missed else PRUNE_INTERVAL):
-                    async for change in news:
+                    async for change in changes:
                         if isinstance(change, Reset):
                             missed = set(self._others(raft))
                         if isinstance(change, Reset) or any(key[2] == DAYS for key in change.keys):
@@ -174,7 +174,7 @@ class History:
     def _others(self, raft: RaftNode) -> list[int]:
         """Return the IDs of the other members, most recently heard from first."""
         ages = raft.liveness()
-        others = [one.number for one in members(self._store.view()) if one.number != self._store.member]
+        others = [member.number for member in members(self._store.view()) if member.number != self._store.member]
         return sorted(others, key=lambda number: ages.get(number, float("inf")))
 
     def _recently_seen(self, raft: RaftNode) -> set[int]:
@@ -208,13 +208,13 @@ def _read_changes(disk: Disk, after: int) -> list[Change | Gap] | None:
         return None
     if page[0].after > after:
         return [Gap(after, page[0].after)]
-    changes = [one.change() for chunk in page for one in chunk.entries if one.index > after]
+    changes = [entry.change() for chunk in page for entry in chunk.entries if entry.index > after]
     return [*changes, Change(page[-1].index)]
 
 
 def _contiguous_prefix(chunks: list[Chunk]) -> list[Chunk]:
     """Return the leading history chunks, up to the first gap between two of them."""
-    for place in range(1, len(chunks)):
-        if chunks[place].after != chunks[place - 1].index:
-            return chunks[:place]
+    for position in range(1, len(chunks)):
+        if chunks[position].after != chunks[position - 1].index:
+            return chunks[:position]
     return chunks

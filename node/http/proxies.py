@@ -39,8 +39,10 @@ class Proxies:
     def _is_direct(self, host: str) -> bool:
         if host == "localhost" or _is_loopback(host):
             return True
-        domains = [one.strip().lower().removeprefix(".") for one in self.ignored.split(",")]
-        return any(one == "*" or host == one or (one != "" and host.endswith(f".{one}")) for one in domains)
+        domains = [entry.strip().lower().removeprefix(".") for entry in self.ignored.split(",")]
+        return any(
+            domain == "*" or host == domain or (domain != "" and host.endswith(f".{domain}")) for domain in domains
+        )
 
 
 def _is_loopback(host: str) -> bool:

@@ -40,30 +40,34 @@ def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Im
     """
     exact = view.get(IMAGES, prefix) if len(prefix) == 64 else None
     if exact is not None:
-        found = [(prefix, exact)]
+        matches = [(prefix, exact)]
     elif _FINGERPRINT.fullmatch(prefix):
-        found = [(one, image) for one, image in view.all(IMAGES) if one.startswith(prefix)]
+        matches = [
+            (image_fingerprint, image)
+            for image_fingerprint, image in view.all(IMAGES)
+            if image_fingerprint.startswith(prefix)
+        ]
     else:
-        found = []
-    found = [(one, image) for one, image in found if image.phase == "created" and (image.public or not public_only)]
-    if not found:
+        matches = []
+    matches = [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
+    if not matches:
         raise NotFound(f"Image '{prefix}' not found")
-    if len(found) > 1:
+    if len(matches) > 1:
         raise NodeError("Partial fingerprint matches more than one image")
-    return found[0]
+    return matches[0]
 
 
 def all_images(view: View, *, public_only: bool = False) -> list[tuple[str, Image]]:
     """Return (fingerprint, record) for every image that is not being deleted, sorted by fingerprint."""
-    found = view.all(IMAGES)
-    return [(one, image) for one, image in found if image.phase == "created" and (image.public or not public_only)]
+    matches = view.all(IMAGES)
+    return [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
 
 
 def aliases(view: View, fingerprint: str) -> list[Alias]:
     """Return an image's aliases, sorted by name."""
     ids = (user.partition(":")[2] for user in view.users(IMAGES.reference(fingerprint)))
-    found = [alias for id in ids if (alias := view.get(ALIASES, id)) is not None]
-    return sorted(found, key=lambda alias: alias.name)
+    aliases = [alias for id in ids if (alias := view.get(ALIASES, id)) is not None]
+    return sorted(aliases, key=lambda alias: alias.name)
 
 
 def member_ids(view: View, fingerprint: str) -> list[int]:

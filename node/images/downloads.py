@@ -79,51 +79,51 @@ class Downloads:
         stall indefinitely.
         """
         server = self._server(source, secret)
-        found = await server.find(source.alias)
+        remote_image = await server.find(source.alias)
         if is_fingerprint(source.alias):  # The server could use the fingerprint as an alias of another image.
-            _require_same(found.fingerprint, source.alias)
-        async with self._node.locks.hold(f"download:{source.server}:{found.fingerprint}", "download"):
-            is_new = self._existing(found) is None and await self._download_and_add(
-                server, source, found, requestor, report, options
+            _require_same(remote_image.fingerprint, source.alias)
+        async with self._node.locks.hold(f"download:{source.server}:{remote_image.fingerprint}", "download"):
+            is_new = self._existing(remote_image) is None and await self._download_and_add(
+                server, source, remote_image, requestor, report, options
             )
         if not (is_new or options.cached):
-            await self._update_existing(source, found, requestor, options)
-        return found.fingerprint
+            await self._update_existing(source, remote_image, requestor, options)
+        return remote_image.fingerprint
 
     async def _download_and_add(
         self,
         server: ImageServer,
         source: Remote,
-        found: FoundImage,
+        remote_image: FoundImage,
         requestor: str,
         report: ProgressCallback,
         options: DownloadOptions,
     ) -> bool:
         """Download an image and add it to the cluster. Return False if another request added it first."""
         async with self._images.incoming(limit_size=True) as incoming:
-            image = options.apply(await self._download(server, found, incoming, report), source, found)
-            async with self._images.lock(found.fingerprint, "download"):
+            image = options.apply(await self._download(server, remote_image, incoming, report), source, remote_image)
+            async with self._images.lock(remote_image.fingerprint, "download"):
                 options.check()
-                return self._existing(found) is None and await self._images.publish(incoming, image, requestor)
+                return self._existing(remote_image) is None and await self._images.publish(incoming, image, requestor)
 
     async def _update_existing(
-        self, source: Remote, found: FoundImage, requestor: str, options: DownloadOptions
+        self, source: Remote, remote_image: FoundImage, requestor: str, options: DownloadOptions
     ) -> None:
-        if self._existing(found) is not None:
+        if self._existing(remote_image) is not None:
             if options.public:
-                db.check_already_public(self._node.store.view(), found.fingerprint)
-            wanted = partial(options.apply, source=source, found=found)
+                db.check_already_public(self._node.store.view(), remote_image.fingerprint)
+            wanted = partial(options.apply, source=source, found=remote_image)
             await self._node.store.transact(
                 lambda tx: db.update_existing(
-                    tx, found.fingerprint, wanted, source.server, updated=options.auto_update
+                    tx, remote_image.fingerprint, wanted, source.server, updated=options.auto_update
                 ),
                 requestor=requestor,
-                request=f"keep image {found.fingerprint[:12]}",
+                request=f"keep image {remote_image.fingerprint[:12]}",
             )
 
-    def _existing(self, found: FoundImage) -> Image | None:
+    def _existing(self, remote_image: FoundImage) -> Image | None:
         """Return an image's record if the image is already in the cluster, otherwise None."""
-        known = self._node.store.view().get(IMAGES, found.fingerprint)
+        known = self._node.store.view().get(IMAGES, remote_image.fingerprint)
         return known if known is not None and known.phase == "created" else None
 
     def connection_options(self, certificate: str = "") -> ConnectionOptions:
@@ -131,31 +131,31 @@ class Downloads:
         return ConnectionOptions(certificate, Proxies.from_settings(self._node.settings.get))
 
     def _server(self, source: Remote, secret: str) -> ImageServer:
-        way = self.connection_options(source.certificate)
+        options = self.connection_options(source.certificate)
         if source.protocol == "lxd":
-            return LxdServer(source, secret, way)
+            return LxdServer(source, secret, options)
         if source.protocol == "simplestreams":
-            return SimplestreamsServer(source, secret, way, self._listings)
+            return SimplestreamsServer(source, secret, options, self._listings)
         if source.protocol == "direct":
-            return DirectServer(source, way)
+            return DirectServer(source, options)
         raise NodeError(f"Unsupported protocol: {source.protocol}")
 
     async def _download(
-        self, server: ImageServer, found: FoundImage, incoming: IncomingImage, report: ProgressCallback
+        self, server: ImageServer, remote_image: FoundImage, incoming: IncomingImage, report: ProgressCallback
     ) -> Image:
         """Download an image, verify its fingerprint and contents, and return its record."""
-        progress = _Progress(found.size, report)
+        progress = _Progress(remote_image.size, report)
 
         async def write(part: str, chunk: bytes) -> None:
             await incoming.write(part, chunk)
             progress.count(len(chunk))
 
-        await server.download(found, write)
+        await server.download(remote_image, write)
         files = await incoming.finish()
-        _require_same(incoming.fingerprint, found.fingerprint)
+        _require_same(incoming.fingerprint, remote_image.fingerprint)
         image = await describe(files)
         await check_file_boundary(files)
-        advertised = found.image or image
+        advertised = remote_image.image or image
         # Take the architecture from the files: this record also serves requests to other servers for the same image.
         return msgspec.structs.replace(
             advertised,
@@ -179,9 +179,9 @@ class Downloads:
         return await self.get(source, requestor, report, options, secret=secret)
 
 
-def _require_same(got: str, expected: str) -> None:
-    if got != expected:
-        raise NodeError(f"Image fingerprint doesn't match. Got {got} expected {expected}")
+def _require_same(actual: str, expected: str) -> None:
+    if actual != expected:
+        raise NodeError(f"Image fingerprint doesn't match. Got {actual} expected {expected}")
 
 
 def _is_same_source(known: Remote | None, source: Remote) -> bool:

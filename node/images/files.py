@@ -172,9 +172,9 @@ class IncomingImage:
         for part in reversed(PARTS):
             if part in self._open:
                 self._path(part).rename(self._directory / f"{self.fingerprint}{_SUFFIX[part]}")
-        found = files_of(self._directory, self.fingerprint)
-        assert found is not None, files
-        return found
+        image_files = files_of(self._directory, self.fingerprint)
+        assert image_files is not None, files
+        return image_files
 
 
 def remove_partial(directory: Path) -> None:

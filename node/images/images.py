@@ -76,7 +76,11 @@ class Images:
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed has the only copy of any image."""
-        if held := [one for one in self.fingerprints(view) if db.member_ids(view, one) == [number]]:
+        if held := [
+            image_fingerprint
+            for image_fingerprint in self.fingerprints(view)
+            if db.member_ids(view, image_fingerprint) == [number]
+        ]:
             raise NodeError(f"node still has the following images: {', '.join(held)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:
@@ -135,14 +139,14 @@ class Images:
         return fingerprint, image.size
 
     async def amend(
-        self, fingerprint: str, requestor: str, *, aliases: Sequence[tuple[str, str]], **asked: Unpack[db.Amendment]
+        self, fingerprint: str, requestor: str, *, aliases: Sequence[tuple[str, str]], **requested: Unpack[db.Amendment]
     ) -> int:
         """Apply the options and (name, description) aliases of a copy request to an image, and return its size.
 
         If an alias is already in use, this fails but the image is kept.
         """
         await self._transact(
-            requestor, f"amend image {fingerprint[:12]}", lambda tx: db.amend(tx, fingerprint, **asked)
+            requestor, f"amend image {fingerprint[:12]}", lambda tx: db.amend(tx, fingerprint, **requested)
         )
         await self._add_aliases(fingerprint, aliases, requestor)
         return db.find(self._node.store.view(), fingerprint)[1].size
@@ -204,8 +208,8 @@ class Images:
             NodeError: No member that has the image is reachable.
         """
         while True:
-            if found := self.local_files(fingerprint):
-                return found
+            if image_files := self.local_files(fingerprint):
+                return image_files
             if fingerprint not in self._fetching:
                 break
             await self._fetching[fingerprint].wait()
@@ -238,7 +242,7 @@ class Images:
                         await self._copy(holder, fingerprint, part, incoming)
                     await incoming.finish()
                     incoming.check(fingerprint)
-                    found = self._publish_files(incoming)
+                    image_files = self._publish_files(incoming)
                 break
             except NodeError as error:
                 logger.warning(
@@ -253,7 +257,7 @@ class Images:
             lambda tx: db.add_placement(tx, fingerprint, self._node.member),
         )
         self._node.local_state.delete(_INTENTS, fingerprint)
-        return found
+        return image_files
 
     def _sources(self, fingerprint: str) -> list[int]:
         """Return the IDs of the other members that have an image, most recently heard from first."""
@@ -294,10 +298,10 @@ class Images:
         Raises:
             NotFound: The image does not exist.
         """
-        found = await self._transact(
+        deleted = await self._transact(
             requestor, f"delete image {fingerprint[:12]}", lambda tx: db.mark_deleting(tx, fingerprint)
         )
-        await self.reconcile(found)
+        await self.reconcile(deleted)
 
     async def supersede(self, old: str, new: str, auto_update: bool, requestor: str) -> None:
         """Replace an image with a newer one, which takes over its aliases, and delete the old one."""

@@ -53,17 +53,17 @@ def find_token(node: Node, fingerprint: str, secret: str) -> Operation | None:
 
 def upload_options(token: Operation, filename: str) -> UploadOptions:
     """Return the upload options that the client specified when it created a push token."""
-    asked = token.metadata or {}
+    requested = token.metadata or {}
     return UploadOptions(
         filename=filename,
-        public=asked["public"],
-        properties=asked["properties"],
-        expected=asked["fingerprint"],
-        aliases=tuple((alias["name"], alias["description"]) for alias in asked["aliases"]),
+        public=requested["public"],
+        properties=requested["properties"],
+        expected=requested["fingerprint"],
+        aliases=tuple((alias["name"], alias["description"]) for alias in requested["aliases"]),
     )
 
 
-async def send(fingerprint: str, files: ImageFiles, server: str, secret: str, way: ConnectionOptions) -> None:
+async def send(fingerprint: str, files: ImageFiles, server: str, secret: str, options: ConnectionOptions) -> None:
     """Push an image to a server, given its URL and a token secret, and wait until the server has imported it.
 
     Raises:
@@ -76,12 +76,12 @@ async def send(fingerprint: str, files: ImageFiles, server: str, secret: str, wa
         "x-lxd-fingerprint": fingerprint,
         "x-lxd-secret": secret,
     }
-    answer = await http_client.post(f"{server}/1.0/images", way, headers, body.chunks, limit=_MAX_RESPONSE_SIZE)
-    operation = answer.metadata()
+    response = await http_client.post(f"{server}/1.0/images", options, headers, body.chunks, limit=_MAX_RESPONSE_SIZE)
+    operation = response.metadata()
     new = (operation["metadata"] or {}).get("secret", "")  # The token's secret has been consumed.
     url = f"{server}/1.0/operations/{operation['id']}/wait?secret={quote(new)}&timeout={_WAIT_TIMEOUT}"
     while operation["status_code"] < SUCCESS:
-        operation = (await http_client.fetch(url, way, limit=_MAX_RESPONSE_SIZE)).metadata()
+        operation = (await http_client.fetch(url, options, limit=_MAX_RESPONSE_SIZE)).metadata()
         if operation["status_code"] < SUCCESS:
             await trio.sleep(_POLL_INTERVAL)  # The server may respond immediately every time.
     if operation["status_code"] != SUCCESS:

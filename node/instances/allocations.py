@@ -18,10 +18,10 @@ _CLAIMS = "ip"
 """Claim group that prevents concurrent allocation of the same address. Claims are named `NETWORK/ADDRESS`."""
 
 
-def nics_needing_addresses(found: Expanded) -> Iterator[tuple[used_by.Nic, list[str]]]:
+def nics_needing_addresses(instance: Expanded) -> Iterator[tuple[used_by.Nic, list[str]]]:
     """Yield each bridged NIC that has IP filtering but no static address, with its unset address keys."""
-    for nic in used_by.nics_of(found):
-        device = found.devices[nic.device]
+    for nic in used_by.nics_of(instance):
+        device = instance.devices[nic.device]
         keys = [key for key, switch in IP_FILTERS.items() if is_true(device.get(switch)) and not device.get(key)]
         if keys and nic.type == "bridged":
             yield nic, keys
@@ -37,12 +37,12 @@ def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool
     Raises:
         DriverError: A network has no free address.
     """
-    found = expand(tx, id)
+    instance = expand(tx, id)
     allocations: dict[str, Allocation] = {}
-    for nic, keys in nics_needing_addresses(found):
+    for nic, keys in nics_needing_addresses(instance):
         if (server := servers.get(nic.parent)) is None:
             continue  # An unmanaged bridge. The NIC fails to start and says why.
-        old = found.status.allocations.get(nic.device)
+        old = instance.status.allocations.get(nic.device)
         previous = old.addresses if old and old.network == nic.parent else {}
         addresses = {}
         for key in keys:
@@ -53,13 +53,13 @@ def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool
                 address = server.choose(key, nic.hwaddr, address, _used_addresses(tx.peek, nic, allocations))
             addresses[key] = address
         allocations[nic.device] = Allocation(network=nic.parent, addresses=addresses)
-    if allocations != found.status.allocations:
-        release(tx, id, found.status)
+    if allocations != instance.status.allocations:
+        release(tx, id, instance.status)
         for name in _claim_names(allocations):
             # A SLAAC address is taken if a copy has the same MAC address. The start checks for that conflict.
             if tx.get(CLAIMS, name, _CLAIMS) is None:
                 tx.claim(_CLAIMS, name, CONTAINERS.reference(id))
-        tx.put(STATUS, id, msgspec.structs.replace(found.status, allocations=allocations))
+        tx.put(STATUS, id, msgspec.structs.replace(instance.status, allocations=allocations))
 
 
 def release(tx: Tx, id: str, status: Status) -> None:
@@ -71,7 +71,11 @@ def release(tx: Tx, id: str, status: Status) -> None:
 
 
 def _claim_names(allocations: Mapping[str, Allocation]) -> list[str]:
-    pairs = ((one.network, address) for one in allocations.values() for address in one.addresses.values())
+    pairs = (
+        (allocation.network, address)
+        for allocation in allocations.values()
+        for address in allocation.addresses.values()
+    )
     return [f"{network}/{address}" for network, address in pairs if address != NONE]
 
 
@@ -83,11 +87,18 @@ def _used_addresses(view: View, own: used_by.Nic, chosen: Mapping[str, Allocatio
     """
     taken: set[str] = set()
     for id, _container in view.all(CONTAINERS):
-        found = expand(view, id)
-        is_own = found.name == own.container
-        nics = [nic for nic in used_by.nics_of(found) if nic.parent == own.parent]
-        taken.update(one for nic in nics if not (is_own and nic.device == own.device) for one in (nic.ipv4, nic.ipv6))
+        instance = expand(view, id)
+        is_own = instance.name == own.container
+        nics = [nic for nic in used_by.nics_of(instance) if nic.parent == own.parent]
+        taken.update(
+            address for nic in nics if not (is_own and nic.device == own.device) for address in (nic.ipv4, nic.ipv6)
+        )
         # Also those of a filter that is turned off: the address stays claimed until the next allocation.
-        allocations = (chosen if is_own else found.status.allocations).values()
-        taken.update(address for one in allocations if one.network == own.parent for address in one.addresses.values())
+        allocations = (chosen if is_own else instance.status.allocations).values()
+        taken.update(
+            address
+            for allocation in allocations
+            if allocation.network == own.parent
+            for address in allocation.addresses.values()
+        )
     return taken

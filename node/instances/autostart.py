@@ -51,31 +51,35 @@ class Autostart:
             chosen: Called with a container ID. Returns whether to consider that container.
         """
         lifecycle, view = self._containers, self._node.store.view()
-        mine = [id for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
+        local = [id for id, container in view.all(CONTAINERS) if container.member == self._node.member and chosen(id)]
         due = [
-            one
-            for one in map(lifecycle.runner.reports.expand_with_pending, mine)
-            if lifecycle.runner.live(one.id) is None and _should_autostart(one) and one.id not in self._queued
+            instance
+            for instance in map(lifecycle.runner.reports.expand_with_pending, local)
+            if lifecycle.runner.live(instance.id) is None
+            and _should_autostart(instance)
+            and instance.id not in self._queued
         ]
-        self._queued.update(one.id for one in due)
-        for one in sorted(due, key=lambda one: (-_int_config(one, "boot.autostart.priority"), one.name)):
+        self._queued.update(instance.id for instance in due)
+        for instance in sorted(
+            due, key=lambda instance: (-_int_config(instance, "boot.autostart.priority"), instance.name)
+        ):
             ended = trio.Event()
-            lifecycle.runner.start_task(self._start, one, ended)
+            lifecycle.runner.start_task(self._start, instance, ended)
             with trio.move_on_after(_START_TIMEOUT):
                 await ended.wait()
-            await trio.sleep(max(_int_config(one, "boot.autostart.delay"), 0))
+            await trio.sleep(max(_int_config(instance, "boot.autostart.delay"), 0))
 
-    async def _start(self, one: Expanded, ended: trio.Event) -> None:
+    async def _start(self, instance: Expanded, ended: trio.Event) -> None:
         try:
             now = self._containers.runner.reports.expand_with_pending(
-                one.id
+                instance.id
             )  # It may have changed while others started.
             is_due = now.container.member == self._node.member and _should_autostart(now)
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
-                await self._containers.start(one.id, stateful=now.status.stateful)
+                await self._containers.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
-            logger.error("failed to autostart container", container=one.name, exc_info=error)
-        self._queued.discard(one.id)
+            logger.error("failed to autostart container", container=instance.name, exc_info=error)
+        self._queued.discard(instance.id)
         ended.set()
 
     async def stop_all(self) -> None:
@@ -91,12 +95,12 @@ class Autostart:
         groups: dict[int, list[Expanded]] = {}
         starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]
         for id in [id for id in {*self._containers.runner.all(), *starting} if view.get(CONTAINERS, id) is not None]:
-            found = expand(view, id)
-            groups.setdefault(_int_config(found, "boot.stop.priority"), []).append(found)
+            instance = expand(view, id)
+            groups.setdefault(_int_config(instance, "boot.stop.priority"), []).append(instance)
         for _, group in sorted(groups.items(), reverse=True):
             async with trio.open_nursery() as nursery:
-                for found in group:
-                    nursery.start_soon(self._stop_and_log_errors, found)
+                for instance in group:
+                    nursery.start_soon(self._stop_and_log_errors, instance)
 
     async def _stop_all_without_database(self) -> None:
         """Stop all running containers in parallel, without recording their state in the database.
@@ -107,33 +111,35 @@ class Autostart:
             for running in (await self._containers.runner.driver.find_all()).values():
                 nursery.start_soon(_shut_down, running)
 
-    async def _stop_and_log_errors(self, found: Expanded) -> None:
+    async def _stop_and_log_errors(self, instance: Expanded) -> None:
         try:
-            await self._stop(found)
+            await self._stop(instance)
         except DriverError as error:  # Still stop the other containers.
-            logger.error("failed to stop container at host shutdown", container=found.name, error=str(error))
+            logger.error("failed to stop container at host shutdown", container=instance.name, error=str(error))
 
-    async def _stop(self, found: Expanded) -> None:
+    async def _stop(self, instance: Expanded) -> None:
         lifecycle, locks = self._containers, self._node.locks
-        if lifecycle.runner.live(found.id) is None and locks.holder(found.id) in _START_ACTIONS:
+        if lifecycle.runner.live(instance.id) is None and locks.holder(instance.id) in _START_ACTIONS:
             with trio.move_on_after(_START_TIMEOUT):
-                async with locks.hold(found.id, "stop"):
+                async with locks.hold(instance.id, "stop"):
                     pass  # The start has now succeeded or failed.
-        live = lifecycle.runner.live(found.id)
+        live = lifecycle.runner.live(instance.id)
         if live is None:
             return
         live.busy = True
         power = "FROZEN" if live.is_frozen else "RUNNING"
         try:
             await lifecycle.shut_down(
-                found.id, live, max(_int_config(found, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0)
+                instance.id,
+                live,
+                max(_int_config(instance, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0),
             )
             event = "instance-shutdown"
         except NodeError:
             await live.running.kill()
             event = "instance-stopped"
         await live.ended.wait()
-        await lifecycle.runner.reports.report(found.id, STOPPED, event, power=power)
+        await lifecycle.runner.reports.report(instance.id, STOPPED, event, power=power)
 
 
 async def _shut_down(running: RunningInstance) -> None:
@@ -147,13 +153,13 @@ async def _shut_down(running: RunningInstance) -> None:
         logger.error("failed to stop container at host shutdown", container=running.name, error=str(error))
 
 
-def _int_config(found: Expanded, key: str, default: int = 0) -> int:
-    text = found.config.get(key, "")
+def _int_config(instance: Expanded, key: str, default: int = 0) -> int:
+    text = instance.config.get(key, "")
     return parse_integer(text) if text else default
 
 
-def _should_autostart(found: Expanded) -> bool:
-    wanted = found.config.get("boot.autostart", "")
-    if found.container.phase != "created" or is_false(wanted):
+def _should_autostart(instance: Expanded) -> bool:
+    wanted = instance.config.get("boot.autostart", "")
+    if instance.container.phase != "created" or is_false(wanted):
         return False
-    return is_true(wanted) or found.status.volatile.get("volatile.last_state.power") == "RUNNING"
+    return is_true(wanted) or instance.status.volatile.get("volatile.last_state.power") == "RUNNING"

@@ -63,8 +63,10 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
     """
     affected = []
     for id, container in containers_using(view, profile_id):
-        profiles = (previous if one == profile_id else view.get(PROFILES, one) for one in container.profiles)
-        before = overlay([one for one in profiles if one is not None], container.config, container.devices)
+        profiles = (
+            previous if profile == profile_id else view.get(PROFILES, profile) for profile in container.profiles
+        )
+        before = overlay([profile for profile in profiles if profile is not None], container.config, container.devices)
         if differs(expand(view, id), *before):
             affected.append(id)
     return affected

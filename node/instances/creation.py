@@ -282,17 +282,17 @@ def _copy_source(view: View, node: Node, request: CreateRequestSource) -> Contai
     id = db.find(view, _container_name(request))
     owner = expand(view, id)
     _, is_snapshot, snapshot = request.source.partition("/")
-    found = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner
+    instance = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner
     if owner.container.member != node.member:
-        return RemoteCopySource(**_inherited(found, request))
+        return RemoteCopySource(**_inherited(instance, request))
     if is_snapshot:
-        return SnapshotSource(id=id, container=owner.container, snapshot=snapshot, **_inherited(found, request))
+        return SnapshotSource(id=id, container=owner.container, snapshot=snapshot, **_inherited(instance, request))
     snapshots = (
         ()
         if request.container_only or request.instance_only
-        else tuple(one for _, one in snapshot_db.list_snapshots(view, id))
+        else tuple(snapshot for _, snapshot in snapshot_db.list_snapshots(view, id))
     )
-    return CopySource(id=id, container=owner.container, snapshots=snapshots, **_inherited(found, request))
+    return CopySource(id=id, container=owner.container, snapshots=snapshots, **_inherited(instance, request))
 
 
 class _Inherited(TypedDict):
@@ -305,13 +305,13 @@ class _Inherited(TypedDict):
     resources: tuple[str, ...]
 
 
-def _inherited(found: Expanded, request: CreateRequestSource) -> _Inherited:
+def _inherited(instance: Expanded, request: CreateRequestSource) -> _Inherited:
     return {
-        "architecture": found.container.architecture,
-        "config": {key: value for key, value in found.local.items() if _is_copied(key)},
-        "devices": found.container.devices,
-        "profiles": found.profiles,
-        "volume": found.container.volume,
+        "architecture": instance.container.architecture,
+        "config": {key: value for key, value in instance.local.items() if _is_copied(key)},
+        "devices": instance.container.devices,
+        "profiles": instance.profiles,
+        "volume": instance.container.volume,
         "trigger": "copy",
         "resources": (request.source,),
     }

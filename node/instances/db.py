@@ -121,8 +121,8 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
     if tx.find(KIND, wanted.name) is not None:
         raise NodeError(f"Container '{wanted.name}' already exists")
     name_reservations.check_free(tx, wanted.name)
-    asked = DEFAULT_PROFILES if wanted.profiles is None else wanted.profiles
-    profiles = validation.find_profiles_for_create(tx, list(asked))
+    requested = DEFAULT_PROFILES if wanted.profiles is None else wanted.profiles
+    profiles = validation.find_profiles_for_create(tx, list(requested))
     architecture = wanted.architecture or host_architectures()[0]
     if architecture not in host_architectures():
         raise NodeError("Requested architecture isn't supported by this host")
@@ -193,13 +193,13 @@ def update(
     """
     old = expand(tx, id)
     check_created(old.container)
-    found = validation.find_profiles_for_update(tx, profiles)
-    validation.check_inherited_root_disk(old.container.devices, devices, [profile for _, profile in found])
+    profile_records = validation.find_profiles_for_update(tx, profiles)
+    validation.check_inherited_root_disk(old.container.devices, devices, [profile for _, profile in profile_records])
     own, volatile_keys = volatile.split(without_empty(config))
     local = {name: without_empty(entry) for name, entry in devices.items()}
-    was = (own, local) if is_restored else (old.container.config, old.container.devices)
+    previous = (own, local) if is_restored else (old.container.config, old.container.devices)
     expanded, expanded_devices = validation.validate_and_expand(
-        tx, own, local, [profile for _, profile in found], was, host.pools
+        tx, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
     validation.check_root_disk(old.container, expanded_devices, local)
     if not is_restored:
@@ -214,7 +214,7 @@ def update(
         old.container,
         config=own,
         devices=local,
-        profiles=[profile_id for profile_id, _ in found],
+        profiles=[profile_id for profile_id, _ in profile_records],
         **fields,
     )
     if changed == old.container and volatile_keys == old.status.volatile:
@@ -232,9 +232,9 @@ def put(tx: Tx, id: str, old: Container, new: Container) -> None:
 
 def check_with_profiles(view: View, id: str, host: Host) -> None:
     """Raise NodeError if a container is invalid together with the current version of its profiles."""
-    found = expand(view, id)
-    profiles = [profile for _, profile in validation.find_profiles_for_update(view, found.profiles)]
-    own, devices = found.container.config, found.container.devices
+    instance = expand(view, id)
+    profiles = [profile for _, profile in validation.find_profiles_for_update(view, instance.profiles)]
+    own, devices = instance.container.config, instance.container.devices
     validation.validate_and_expand(view, own, devices, profiles, (own, devices), host.pools)
 
 
@@ -258,8 +258,8 @@ def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
         return
     volatile_keys = _revert_changed_keys(old.status.volatile, new.status.volatile, now.status.volatile)
     volatile.restore_claims(tx, old.id, host.member, host.range, old.config, volatile_keys, now.status.volatile)
-    fields = _revert_changed_keys(*(msgspec.structs.asdict(one.container) for one in (old, new, now)))
-    fields["devices"] = _revert_changed_keys(*(one.container.devices for one in (old, new, now)))
+    fields = _revert_changed_keys(*(msgspec.structs.asdict(instance.container) for instance in (old, new, now)))
+    fields["devices"] = _revert_changed_keys(*(instance.container.devices for instance in (old, new, now)))
     put(tx, old.id, now.container, _without_deleted_profiles(tx, Container(**fields)))
     tx.put(STATUS, old.id, msgspec.structs.replace(now.status, volatile=volatile_keys))
 
@@ -288,23 +288,23 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
         stateful: The snapshot's checkpoint is restored too.
     """
     record = snapshot_db.get(tx, id, snapshot)
-    found = snapshot_db.as_container(tx, id, record)
+    instance = snapshot_db.as_container(tx, id, record)
     update(
         tx,
         id,
         host,
-        config=found.local,
+        config=instance.local,
         devices=record.devices,
-        profiles=found.profiles,
+        profiles=instance.profiles,
         is_restored=True,
         description=record.description,
         ephemeral=record.ephemeral,
         architecture=record.architecture,
     )
-    volatile_keys = {"volume": found.container.volume, "volume_description": found.container.volume_description}
+    volatile_keys = {"volume": instance.container.volume, "volume_description": instance.container.volume_description}
     tx.put(CONTAINERS, id, msgspec.structs.replace(_get(tx, id), **volatile_keys))
     # The on-disk ID map comes with the snapshot's files, and `update` never changes it.
-    disk_map = found.status.volatile.get("volatile.last_state.idmap", "[]")
+    disk_map = instance.status.volatile.get("volatile.last_state.idmap", "[]")
     set_disk_idmap(tx, id, disk_map)
     transition(tx, id, STOPPED, stateful=stateful)
     name = _get(tx, id).name
@@ -348,10 +348,10 @@ def mark_deleting(tx: Tx, id: str) -> None:
     Raises:
         NodeError: `security.protection.delete` is set.
     """
-    found = expand(tx, id)
-    if is_true(found.config.get("security.protection.delete")):
+    instance = expand(tx, id)
+    if is_true(instance.config.get("security.protection.delete")):
         raise NodeError("Container is protected")
-    tx.put(CONTAINERS, id, msgspec.structs.replace(found.container, phase="deleting"))
+    tx.put(CONTAINERS, id, msgspec.structs.replace(instance.container, phase="deleting"))
 
 
 def delete_records(tx: Tx, id: str) -> None:
@@ -403,12 +403,12 @@ def transition(
 
 def fill_volatile(tx: Tx, id: str, host: Host) -> None:
     """Allocate the NIC names, MAC addresses and ID map that a container needs after its profiles have changed."""
-    found = expand(tx, id)
-    volatile_keys = volatile.fill(tx, id, found.status.volatile, found.devices)
-    if not volatile.is_idmap_current(host.range, found.config, volatile_keys):
-        volatile.set_idmap(tx, id, host.member, host.range, found.config, volatile_keys)
-    if volatile_keys != found.status.volatile:
-        tx.put(STATUS, id, msgspec.structs.replace(found.status, volatile=volatile_keys))
+    instance = expand(tx, id)
+    volatile_keys = volatile.fill(tx, id, instance.status.volatile, instance.devices)
+    if not volatile.is_idmap_current(host.range, instance.config, volatile_keys):
+        volatile.set_idmap(tx, id, host.member, host.range, instance.config, volatile_keys)
+    if volatile_keys != instance.status.volatile:
+        tx.put(STATUS, id, msgspec.structs.replace(instance.status, volatile=volatile_keys))
 
 
 def is_running(view: View, id: str) -> bool:
@@ -444,7 +444,7 @@ def _update_references(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
         tx.remove_reference(target, CONTAINERS.reference(id))
 
 
-def check_stopped(found: Expanded) -> None:
+def check_stopped(instance: Expanded) -> None:
     """Raise Invalid if a container is not stopped."""
-    if found.status.state != STOPPED:
+    if instance.status.state != STOPPED:
         raise Invalid("container is running")

@@ -94,19 +94,19 @@ class Console(Protocol):
 class DeviceDriver(Protocol):
     """The part of an instance driver that attaches and detaches devices."""
 
-    def prepare(self, found: Expanded) -> dict[str, AttachedDevice]:
+    def prepare(self, instance: Expanded) -> dict[str, AttachedDevice]:
         """Create the host-side resources for the devices of an instance that is about to start. This call blocks."""
 
-    async def post_start(self, found: Expanded, live: ContainerHandle) -> None:
+    async def post_start(self, instance: Expanded, live: ContainerHandle) -> None:
         """Finish the device setup that needs a running instance."""
 
     async def reattach(self, live: ContainerHandle) -> None:
         """Resume supervising the devices of an instance that a previous daemon process started."""
 
-    async def reconcile(self, found: Expanded, live: ContainerHandle) -> None:
+    async def reconcile(self, instance: Expanded, live: ContainerHandle) -> None:
         """Attach, detach and update devices so that a running instance matches its configuration."""
 
-    async def detach_unconfigured(self, found: Expanded, live: ContainerHandle) -> None:
+    async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
         """After a failed update, detach the devices that are no longer configured, as far as possible."""
 
     async def post_stop(self, live: ContainerHandle) -> None:
@@ -214,7 +214,7 @@ class InstanceDriver(DeviceRuleWriter, Protocol):
     async def builtin_devices(self) -> dict[str, AttachedDevice]:
         """Return the devices that the driver adds to every instance that starts now."""
 
-    async def start(self, found: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
+    async def start(self, instance: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
         """Start an instance.
 
         Args:

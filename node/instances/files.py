@@ -21,26 +21,28 @@ def open_root(node: Node, runner: Runner, id: str) -> Root:
     live = runner.live(id)
     if live is not None and live.running.alive:
         return root_of(live.running.init, idmap_of(live.running.init))
-    found = expand(node.store.view(), id)
-    disk_map = decode(found.status.volatile.get("volatile.last_state.idmap", ""))
-    return Root(runner.rootfs(found), disk_map)
+    instance = expand(node.store.view(), id)
+    disk_map = decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
+    return Root(runner.rootfs(instance), disk_map)
 
 
-def check_write_persists(node: Node, runner: Runner, found: Expanded) -> None:
+def check_write_persists(node: Node, runner: Runner, instance: Expanded) -> None:
     """Check that a file written to a container cannot be lost to a concurrent move or deletion.
 
     Writes to a container that keeps running during a move are safe, because the differences are sent later. Call this
     after the write, and also before it, because a write can make a move fail.
 
     Args:
-        found: The container as it was when the write began.
+        instance: The container as it was when the write began.
 
     Raises:
         NodeError: The container has been deleted, has moved or is moving.
     """
-    old, new, live = found.container, node.store.view().get(CONTAINERS, found.id), runner.live(found.id)
+    old, new, live = instance.container, node.store.view().get(CONTAINERS, instance.id), runner.live(instance.id)
     if new is None or new.phase == "deleting":
-        raise NodeError(f"Cannot write to container {found.name}: it has been deleted")
+        raise NodeError(f"Cannot write to container {instance.name}: it has been deleted")
     has_stayed = (new.member, new.pool) == (old.member, old.pool)
     if not has_stayed or (new.phase == "moving" and (live is None or live.is_frozen)):
-        raise NodeError(f"Cannot write to container {found.name}: it is being moved. Retry after the move has finished")
+        raise NodeError(
+            f"Cannot write to container {instance.name}: it is being moved. Retry after the move has finished"
+        )

@@ -28,8 +28,8 @@ def limits(instance_type: str) -> dict[str, str]:
     """
     matches = [_PART.fullmatch(part) for part in instance_type.split("-")]
     if all(matches):
-        found = {match[1]: float(match[2]) for match in matches if match}
-        return _limits(found.get("c", 0), found.get("m", 0))
+        sizes = {match[1]: float(match[2]) for match in matches if match}
+        return _limits(sizes.get("c", 0), sizes.get("m", 0))
     known = _find(instance_type)
     return _limits(float(known.get("cpu", 0)), float(known.get("mem", 0)))
 
@@ -37,10 +37,10 @@ def limits(instance_type: str) -> dict[str, str]:
 def _limits(cpus: float, gigabytes: float) -> dict[str, str]:
     config: dict[str, str] = {}
     if cpus:
-        whole = max(ceil(cpus), 1)
-        config["limits.cpu"] = str(whole)
-        if cpus < whole:
-            config["limits.cpu.allowance"] = f"{int(cpus / whole * 100)}%"
+        cpu_count = max(ceil(cpus), 1)
+        config["limits.cpu"] = str(cpu_count)
+        if cpus < cpu_count:
+            config["limits.cpu.allowance"] = f"{int(cpus / cpu_count * 100)}%"
     if gigabytes:
         config["limits.memory"] = f"{int(gigabytes * 1024)}MB"
     return config
@@ -50,12 +50,12 @@ def _find(instance_type: str) -> dict[str, Any]:
     cloud, colon, name = instance_type.rpartition(":")
     if ":" in cloud or (colon and not (cloud and name)):
         raise Invalid(f"Bad instance type: {instance_type}")
-    found = [types[name] for source, types in _table().items() if name in types and cloud in ("", source)]
-    if not found:
+    matches = [types[name] for source, types in _table().items() if name in types and cloud in ("", source)]
+    if not matches:
         raise Invalid(f"Provided instance type doesn't exist: {instance_type}")
-    if len(found) > 1:
+    if len(matches) > 1:
         raise Invalid(f"Ambiguous instance type provided: {instance_type}")
-    return found[0]
+    return matches[0]
 
 
 @cache

@@ -83,26 +83,26 @@ class MoveIntent(msgspec.Struct):
     operation: str = ""
 
 
-def containers_with_intents(notes: LocalState) -> set[str]:
+def containers_with_intents(local_state: LocalState) -> set[str]:
     """Return the IDs of the containers that have intent records left by a previous daemon process."""
-    begun = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS) for id in notes.names(kind)}
-    return begun | {intent.container for _, intent in notes.all(SNAPSHOTS, SnapshotIntent)}
+    pending = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS) for id in local_state.names(kind)}
+    return pending | {intent.container for _, intent in local_state.all(SNAPSHOTS, SnapshotIntent)}
 
 
-def drop_taken_over_intents(notes: LocalState, view: View, member: int) -> None:
+def drop_taken_over_intents(local_state: LocalState, view: View, member: int) -> None:
     """Delete the crash recovery records of containers taken over while this member was offline.
 
     The containers' volumes have changed since. Move and checkpoint records are kept, because their data is on this
     host.
     """
-    begun = [(kind, id, id) for kind in (VOLUMES, SHIFTS) for id in notes.names(kind)]
-    begun += [(SNAPSHOTS, id, intent.container) for id, intent in notes.all(SNAPSHOTS, SnapshotIntent)]
-    for kind, name, id in begun:
+    pending = [(kind, id, id) for kind in (VOLUMES, SHIFTS) for id in local_state.names(kind)]
+    pending += [(SNAPSHOTS, id, intent.container) for id, intent in local_state.all(SNAPSHOTS, SnapshotIntent)]
+    for kind, name, id in pending:
         if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
-            notes.delete(kind, name, durably=True)
+            local_state.delete(kind, name, durably=True)
 
 
-def check_name_unused(notes: LocalState, id: str, pool: str, name: str) -> None:
+def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) -> None:
     """Check that no unfinished work on another container can still delete the volume with this name.
 
     The name may already be free in the database. The caller must write its own intent record before it next awaits.
@@ -110,21 +110,21 @@ def check_name_unused(notes: LocalState, id: str, pool: str, name: str) -> None:
     Raises:
         NodeError: Another container's intent record uses the name.
     """
-    for other in {*notes.names(VOLUMES), *notes.names(MOVES)}:
-        work, move = notes.get(VOLUMES, other, VolumeIntent), notes.get(MOVES, other, MoveIntent)
+    for other in {*local_state.names(VOLUMES), *local_state.names(MOVES)}:
+        work, move = local_state.get(VOLUMES, other, VolumeIntent), local_state.get(MOVES, other, MoveIntent)
         used = [(work.pool, work.name), (work.pool, work.new)] if work else []
         used += [(move.pool, move.name), (move.target, move.name)] if move else []
         if other != id and (pool, name) in used:
             raise NodeError(f"Name '{name}' is in use by an unfinished operation on another container. Try again later")
 
 
-def check_no_pending_shift(notes: LocalState, id: str) -> None:
+def check_no_pending_shift(local_state: LocalState, id: str) -> None:
     """Raise NodeError if a UID/GID shift of a container's files was interrupted.
 
     The caller must hold the container's lock. Only the local intent record shows that file ownership differs from the
     database, so a copy or another member would not know.
     """
-    if id in notes.names(SHIFTS):
+    if id in local_state.names(SHIFTS):
         raise NodeError(
             "A UID/GID shift of the container's files was interrupted. Start the container to complete it, "
             "or restore a snapshot"
@@ -159,9 +159,9 @@ def readable(node: Node, id: str) -> Container:
     return current(node, id)
 
 
-def check_no_pending_intent(notes: LocalState, id: str) -> None:
+def check_no_pending_intent(local_state: LocalState, id: str) -> None:
     """Raise Unavailable if a container has an interrupted operation, whose recovery requires quorum."""
-    if id in containers_with_intents(notes):
+    if id in containers_with_intents(local_state):
         raise Unavailable(
             "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
             "cluster quorum. Start the other members before starting the container"

@@ -137,9 +137,9 @@ class Lifecycle:
             return old, expand(tx, id)
 
         async with self.queued(id, "update"), self.runner.update_lock(id):
-            await self._check_raw(found := self._get(id), change)
-            name, store = found.name, self._node.store
-            with self.root_volumes.resizing(found, change(found)):
+            await self._check_raw(instance := self._get(id), change)
+            name, store = instance.name, self._node.store
+            with self.root_volumes.resizing(instance, change(instance)):
                 old, new = await store.transact(
                     write, requestor=requestor, request=f"update container {name}", waits=True
                 )
@@ -199,8 +199,8 @@ class Lifecycle:
 
     async def _delete_ephemeral(self, id: str) -> None:
         """Delete a stopped container if it is ephemeral and not protected by `security.protection.delete`."""
-        found = self._get(id)
-        if found.container.ephemeral and not is_true(found.config.get("security.protection.delete")):
+        instance = self._get(id)
+        if instance.container.ephemeral and not is_true(instance.config.get("security.protection.delete")):
             await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
 
     # State changes
@@ -252,8 +252,8 @@ class Lifecycle:
             await live.running.kill()
             async with self._node.locks.hold(id, "stop"):
                 return  # The other stop operation has recorded the new state.
-        lasting = _COPY_ACTIONS | _QUORUM_WAIT_ACTIONS if self._node.log.status().missing else _COPY_ACTIONS
-        if force and (self._node.locks.holder(id) in lasting or self.transfers.is_outgoing(id)):
+        long_running = _COPY_ACTIONS | _QUORUM_WAIT_ACTIONS if self._node.log.status().missing else _COPY_ACTIONS
+        if force and (self._node.locks.holder(id) in long_running or self.transfers.is_outgoing(id)):
             await self._kill_during_operation(id, live)
             return
         async with self.exclusive(id, "stop"):

@@ -34,8 +34,8 @@ def check_dedicated_directory(logs: Path) -> None:
     if not logs.is_symlink():
         return
     for directory in filter(Path.is_dir, (logs.resolve(), *logs.glob("*"))):
-        found = directory.lstat()
-        if found.st_uid != os.getuid() or found.st_mode & (0o077 if directory.parent == logs else 0o022):
+        stat_result = directory.lstat()
+        if stat_result.st_uid != os.getuid() or stat_result.st_mode & (0o077 if directory.parent == logs else 0o022):
             raise NodeError(
                 f"{logs} is a symlink, and other users can access {directory}. "
                 "Point the symlink at a dedicated directory"
@@ -45,7 +45,9 @@ def check_dedicated_directory(logs: Path) -> None:
 async def expire_periodically(node: Node) -> None:
     """Remove expired container logs once a day, until cancelled."""
     while True:
-        known = {one.name for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
+        known = {
+            container.name for _, container in node.store.view().all(CONTAINERS) if container.member == node.member
+        }
         await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
         await trio.sleep(_EXPIRY_INTERVAL)
 

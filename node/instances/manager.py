@@ -103,9 +103,9 @@ class ContainerManager:
     async def _recover_volumes(self) -> None:
         for id in await self.lifecycle.root_volumes.recover():
             with log_recovery_errors(container=id):
-                found = expand(self._node.store.view(), id)
+                instance = expand(self._node.store.view(), id)
                 await self.lifecycle.delete_records(id)
-                self.runner.maas.schedule_sync(found)
+                self.runner.maas.schedule_sync(instance)
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers that apply container and profile changes to running containers."""
@@ -113,7 +113,7 @@ class ContainerManager:
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed still has containers."""
-        if held := sorted(one.name for _, one in view.all(CONTAINERS) if one.member == number):
+        if held := sorted(container.name for _, container in view.all(CONTAINERS) if container.member == number):
             raise NodeError(f"node still has the following containers: {', '.join(held)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:

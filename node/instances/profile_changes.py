@@ -66,8 +66,8 @@ class ProfileChanges:
 
         async def apply_on_member(number: int) -> None:
             try:
-                answer = await self._node.peers.request(number, "POST", _APPLY_PATH, {"profile": profile})
-                answer.metadata()
+                response = await self._node.peers.request(number, "POST", _APPLY_PATH, {"profile": profile})
+                response.metadata()
             except Unavailable as error:
                 logger.warning(
                     "member did not confirm that it applied a profile change", member=number, error=str(error)
@@ -150,10 +150,10 @@ class ProfileChanges:
         else:
             self._applied[profile] = record
 
-    async def _apply_to(self, found: Expanded, old: Profile | None, update: LiveUpdate | None) -> None:
+    async def _apply_to(self, instance: Expanded, old: Profile | None, update: LiveUpdate | None) -> None:
         """Apply a profile change to one container and to its MAAS device. `old` is the previously applied profile."""
-        await (update.wait() if update else self._runner.apply(found.id))
-        self._runner.maas.schedule_sync(found, replace(found, devices=old.devices if old else {}))
+        await (update.wait() if update else self._runner.apply(instance.id))
+        self._runner.maas.schedule_sync(instance, replace(instance, devices=old.devices if old else {}))
 
     def _save_applied_size(self, profile: str, size: str) -> None:
         if size:

@@ -71,12 +71,12 @@ async def publish(
             await locks.enter_async_context(node.locks.hold(id, "publish"))
         if not snapshot:
             readable(node, id)
-        found = _find(node.store.view(), id, snapshot)
+        instance = _find(node.store.view(), id, snapshot)
         compressor = source.compressor or node.settings.get("images.compression_algorithm")
-        shifted = decode(found.status.volatile.get(_DISK_IDMAP_KEY, ""))
+        shifted = decode(instance.status.volatile.get(_DISK_IDMAP_KEY, ""))
         try:
-            async with storage.mounted(found.container.pool, found.name) as volume:
-                text = await trio.to_thread.run_sync(_metadata, volume, found, source.properties)
+            async with storage.mounted(instance.container.pool, instance.name) as volume:
+                text = await trio.to_thread.run_sync(_metadata, volume, instance, source.properties)
                 with interruptible():
                     await pack(
                         volume, text, compressor, lambda block: incoming.write("metadata", block), shifted=shifted
@@ -84,7 +84,9 @@ async def publish(
             await incoming.finish()
         except DriverError as error:
             raise NodeError(str(error)) from None
-        if incoming.fingerprint in {one for one, _image in image_db.all_images(node.store.view())}:
+        if incoming.fingerprint in {
+            image_fingerprint for image_fingerprint, _image in image_db.all_images(node.store.view())
+        }:
             raise NodeError(f"The image already exists: {incoming.fingerprint}")
         return await images.import_upload(incoming, replace(wanted, times=(time.time(), _NEVER)), requestor)
 
@@ -93,13 +95,13 @@ def _find(view: View, id: str, snapshot: str) -> Expanded:
     """Return the expanded container or snapshot to publish. A running container is rejected."""
     if snapshot:
         return snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
-    found = expand(view, id)
-    if found.status.state != STOPPED:
+    instance = expand(view, id)
+    if instance.status.state != STOPPED:
         raise NodeError("Cannot export a running container as an image")
-    return found
+    return instance
 
 
-def _metadata(volume: Path, found: Expanded, properties: Mapping[str, str] | None) -> bytes:
+def _metadata(volume: Path, instance: Expanded, properties: Mapping[str, str] | None) -> bytes:
     """Return the metadata.yaml for a published image: the container's own or a generated one, with `properties`.
 
     The container's file comes from an untrusted image, so call this from a worker thread.
@@ -111,7 +113,7 @@ def _metadata(volume: Path, found: Expanded, properties: Mapping[str, str] | Non
     if text is not None and properties is None:
         return text
     if text is None:
-        architecture = found.container.architecture or canonical(platform.machine())
+        architecture = instance.container.architecture or canonical(platform.machine())
         known = Metadata(architecture=architecture, creation_date=int(time.time()))
     else:
         known = metadata.decode(text)

@@ -31,7 +31,10 @@ class ContainerReconciler:
 
     def _ids(self) -> list[str]:
         """Return the IDs of this member's containers, plus "" to trigger a check for taken-over containers."""
-        return ["", *(id for id, one in self._node.store.view().all(CONTAINERS) if one.member == self._node.member)]
+        return [
+            "",
+            *(id for id, container in self._node.store.view().all(CONTAINERS) if container.member == self._node.member),
+        ]
 
     async def apply(self, id: str) -> None:
         """Apply the database configuration of a container to its running instance on this member.

@@ -214,10 +214,12 @@ def expand(view: View, id: str) -> Expanded:
     if container is None:
         raise NotFound
     status = view.get(STATUS, id) or Status()
-    found = [profile for one in container.profiles if (profile := view.get(PROFILES, one)) is not None]
+    profile_records = [
+        profile for profile_id in container.profiles if (profile := view.get(PROFILES, profile_id)) is not None
+    ]
     local = container.config | status.volatile
-    config, devices = overlay(found, local, container.devices)
-    return Expanded(id, container, status, local, [profile.name for profile in found], config, devices)
+    config, devices = overlay(profile_records, local, container.devices)
+    return Expanded(id, container, status, local, [profile.name for profile in profile_records], config, devices)
 
 
 def overlay(

@@ -35,27 +35,27 @@ class Renames:
         self._in_progress: set[str] = set()
         """IDs of the containers that are being renamed."""
 
-    async def rename(self, found: Expanded, new: str, requestor: str) -> None:
+    async def rename(self, instance: Expanded, new: str, requestor: str) -> None:
         """Rename a stopped container, along with its volume and logs."""
-        if self._runner.live(found.id) is not None:  # Its start may not be recorded in the database yet.
+        if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
             raise NodeError(db.RENAME_RUNNING_ERROR)
-        self._node.store.dry_run(lambda tx: db.rename(tx, found.id, new))
-        for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, found.id)):
+        self._node.store.dry_run(lambda tx: db.rename(tx, instance.id, new))
+        for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, instance.id)):
             await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
-        self._in_progress.add(found.id)
+        self._in_progress.add(instance.id)
         try:
-            await self._rename(found, new, requestor)
+            await self._rename(instance, new, requestor)
         # Not on cancellation: the volume may keep the new name until the next daemon process recovers it.
         except Exception:
-            self._in_progress.discard(found.id)
+            self._in_progress.discard(instance.id)
             with suppress(Unavailable):
-                await self._node.retry_queue.run_or_enqueue(self._release, found.id)
+                await self._node.retry_queue.run_or_enqueue(self._release, instance.id)
             raise
         finally:
-            self._in_progress.discard(found.id)
+            self._in_progress.discard(instance.id)
 
-    async def _rename(self, found: Expanded, new: str, requestor: str) -> None:
-        id, old, pool = found.id, found.name, found.container.pool
+    async def _rename(self, instance: Expanded, new: str, requestor: str) -> None:
+        id, old, pool = instance.id, instance.name, instance.container.pool
         write = partial(self._node.store.transact, requestor=requestor, request=f"rename container {old}")
         await write(
             partial(name_reservations.reserve, id=id, name=new), undo=Rollback()
@@ -64,8 +64,8 @@ class Renames:
         async with Rollback() as undo:
             undo.add(f"rename the volume back to {old}", self._root_volumes.recover_rename, id)
             await self._root_volumes.rename(id, pool, old, new)
-            renamed = replace(found, container=msgspec.structs.replace(found.container, name=new))
-            async with self._runner.maas.changing(found, renamed):
+            renamed = replace(instance, container=msgspec.structs.replace(instance.container, name=new))
+            async with self._runner.maas.changing(instance, renamed):
                 await write(partial(db.rename, id=id, new=new), undo=undo)
         self._root_volumes.clear_intent(id)
 
@@ -88,9 +88,9 @@ class Renames:
         """Release a container's name reservation, unless a move, a later rename or a volume still needs it."""
 
         def release(tx: Tx) -> None:
-            found = tx.get(CONTAINERS, id)
+            record = tx.get(CONTAINERS, id)
             is_needed = id in self._in_progress or self._root_volumes.has_pending_rename(id)
-            if found and found.member == self._node.member and found.phase != "moving" and not is_needed:
+            if record and record.member == self._node.member and record.phase != "moving" and not is_needed:
                 name_reservations.release(tx, id)
 
         await self._node.store.transact(

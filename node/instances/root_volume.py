@@ -32,9 +32,9 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 
 
-def root_size(found: Expanded) -> str:
+def root_size(instance: Expanded) -> str:
     """Return the `size` of a container's root disk device, or "" if it is unlimited."""
-    return root_disk(found.devices)[1].get("size", "")
+    return root_disk(instance.devices)[1].get("size", "")
 
 
 class RootVolumes:
@@ -52,7 +52,7 @@ class RootVolumes:
         """Delete a root volume's crash recovery record after its operation completed or was rolled back."""
         self._node.local_state.delete(VOLUMES, id)
 
-    async def create(self, found: Expanded, origin: ContainerSource) -> tuple[Snapshot, ...]:
+    async def create(self, instance: Expanded, origin: ContainerSource) -> tuple[Snapshot, ...]:
         """Create a container's root volume from its source, and return the snapshots created with it.
 
         The caller must call `clear_intent` afterwards.
@@ -60,37 +60,37 @@ class RootVolumes:
         Raises:
             NodeError: An orphaned volume with this name exists. Orphaned volumes are never deleted automatically.
         """
-        container = found.container
-        volume = Volume(Kind.CONTAINER, found.name)
+        container = instance.container
+        volume = Volume(Kind.CONTAINER, instance.name)
         driver = self._storage.driver(container.pool)
         if await driver.has_volume(volume):
             raise NodeError(
-                f"Cannot create container {found.name}: an orphaned volume with that name exists. Move "
+                f"Cannot create container {instance.name}: an orphaned volume with that name exists. Move "
                 f"{driver.location(volume)} away"
             )
         with interruptible():
             created_snapshots = await _source_snapshots(origin, container.pool)
         snapshots = tuple(snapshot.name for snapshot in created_snapshots)
         for snapshot in snapshots:
-            await self._storage.snapshots.check_no_orphan(container.pool, found.name, snapshot)
+            await self._storage.snapshots.check_no_orphan(container.pool, instance.name, snapshot)
         self._node.local_state.put(
-            VOLUMES, found.id, VolumeIntent("create", container.pool, found.name, snapshots=snapshots)
+            VOLUMES, instance.id, VolumeIntent("create", container.pool, instance.name, snapshots=snapshots)
         )
-        if (paths := self._runner.paths(found.name)).logs.exists():
+        if (paths := self._runner.paths(instance.name)).logs.exists():
             await trio.to_thread.run_sync(paths.remove_logs)
         async with Rollback() as undo:
-            undo.add("delete the intent record", self.clear_intent, found.id)
+            undo.add("delete the intent record", self.clear_intent, instance.id)
             undo.add(f"remove {volume}", self.remove, container, snapshots)
             # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
             # containers.
             with nullcontext() if isinstance(origin, source.ImageSource) else interruptible():
-                await self._fill(found, origin)
-            if root_size(found):  # A new volume has no quota that would need to be cleared.
-                await self.apply_quota(found)
+                await self._fill(instance, origin)
+            if root_size(instance):  # A new volume has no quota that would need to be cleared.
+                await self.apply_quota(instance)
         return created_snapshots
 
-    async def _fill(self, found: Expanded, origin: ContainerSource) -> None:
-        storage, pool, name, size = self._storage, found.container.pool, found.name, root_size(found)
+    async def _fill(self, instance: Expanded, origin: ContainerSource) -> None:
+        storage, pool, name, size = self._storage, instance.container.pool, instance.name, root_size(instance)
         match origin:
             case source.CopySource():
                 await self._copy(pool, name, size, origin)
@@ -130,7 +130,7 @@ class RootVolumes:
             await self._storage.snapshots.fill(pool, name, snapshot.name, fill, size)
 
     @contextmanager
-    def resizing(self, found: Expanded, wanted: Mapping[str, Any]) -> Iterator[None]:
+    def resizing(self, instance: Expanded, wanted: Mapping[str, Any]) -> Iterator[None]:
         """Keep a crash recovery record during the block if a container update may resize the root disk.
 
         The database is updated before the volume, so a crash in between needs recovery.
@@ -138,20 +138,20 @@ class RootVolumes:
         Args:
             wanted: The update, with the new `devices` and `profiles`.
         """
-        if (wanted["devices"], wanted["profiles"]) == (found.container.devices, found.profiles):
+        if (wanted["devices"], wanted["profiles"]) == (instance.container.devices, instance.profiles):
             yield
             return
-        if self.has_pending_rename(found.id):  # A container has only one volume intent record.
+        if self.has_pending_rename(instance.id):  # A container has only one volume intent record.
             raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
-        self._node.local_state.put(VOLUMES, found.id, VolumeIntent("resize", found.container.pool, found.name))
+        self._node.local_state.put(VOLUMES, instance.id, VolumeIntent("resize", instance.container.pool, instance.name))
         try:
             yield
         finally:
-            self.clear_intent(found.id)
+            self.clear_intent(instance.id)
 
-    async def apply_quota(self, found: Expanded) -> None:
+    async def apply_quota(self, instance: Expanded) -> None:
         """Apply the `size` of a container's root disk device as the volume's quota."""
-        await self.set_quota(found.container, root_size(found))
+        await self.set_quota(instance.container, root_size(instance))
 
     async def set_quota(self, container: Container, size: str) -> None:
         """Set the root volume's quota. The size is not enforced if the storage driver has no quota support."""
@@ -190,10 +190,10 @@ class RootVolumes:
         await self.remove(container, self.snapshot_names(id))
         self._runner.rootfs_shifter.clear_intent(id)
 
-    async def copy_to_pool(self, found: Expanded, pool: str, snapshots: Iterable[str]) -> None:
+    async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""
-        container, size = found.container, root_size(found)
-        await self._storage.copy_container(pool, found.name, container, list(snapshots), size)
+        container, size = instance.container, root_size(instance)
+        await self._storage.copy_container(pool, instance.name, container, list(snapshots), size)
         await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
 
     async def sync_to_disk(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
@@ -213,8 +213,8 @@ class RootVolumes:
 
     def snapshot_names(self, id: str) -> list[str]:
         """Return the names of a container's snapshots in any phase, oldest first."""
-        found = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
-        return [snapshot.name for snapshot in sorted(found, key=lambda snapshot: snapshot.created_at)]
+        snapshots = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
+        return [snapshot.name for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.created_at)]
 
     async def rename(self, id: str, pool: str, old: str, new: str) -> None:
         """Rename a container's volumes and logs, unless they already have the new name.
@@ -250,10 +250,10 @@ class RootVolumes:
         owner, snapshot = view.get(CONTAINERS, intent.container), view.get(SNAPSHOTS, id, intent.container)
         if owner is not None and snapshot is not None:
             old, new = intent.names
-            wrong = new if snapshot.name == old else old
-            if wrong not in self.snapshot_names(intent.container):
+            stale_name = new if snapshot.name == old else old
+            if stale_name not in self.snapshot_names(intent.container):
                 await self._storage.snapshots.recover_rename(
-                    owner.pool, (owner.name, wrong), (owner.name, snapshot.name)
+                    owner.pool, (owner.name, stale_name), (owner.name, snapshot.name)
                 )
         self._node.local_state.delete(intents.SNAPSHOTS, id, durably=True)
 
@@ -270,24 +270,24 @@ class RootVolumes:
             with log_recovery_errors(container=id):
                 await self._recover_intent(id, intent, view.get(CONTAINERS, id))
                 self.clear_intent(id)
-        mine = [(id, one) for id, one in view.all(CONTAINERS) if one.member == self._node.member]
-        gone = [id for id, container in mine if container.phase == "pending"]
-        for id, container in mine:
+        local = [(id, container) for id, container in view.all(CONTAINERS) if container.member == self._node.member]
+        pending = [id for id, container in local if container.phase == "pending"]
+        for id, container in local:
             if container.phase == "deleting":
                 with log_recovery_errors(container=id):
                     async with self._node.locks.hold(id, "delete"):
                         # Otherwise a client has deleted it, and the name may have been reused.
                         if self._node.store.view().get(CONTAINERS, id):
                             await self.remove_all(id, container)
-                            gone.append(id)
-        return gone
+                            pending.append(id)
+        return pending
 
     async def _recover_intent(self, id: str, intent: VolumeIntent, container: Container | None) -> None:
         if intent.work == "rename" and container is not None and container.pool == intent.pool:
-            wrong = intent.new if container.name == intent.name else intent.name
-            if not self._is_claimed(id, intent.pool, wrong):
-                await self._storage.recover_rename(intent.pool, wrong, container.name, self.snapshot_names(id))
-                await trio.to_thread.run_sync(self._runner.rename, wrong, container.name)
+            stale_name = intent.new if container.name == intent.name else intent.name
+            if not self._is_claimed(id, intent.pool, stale_name):
+                await self._storage.recover_rename(intent.pool, stale_name, container.name, self.snapshot_names(id))
+                await trio.to_thread.run_sync(self._runner.rename, stale_name, container.name)
         elif intent.work == "create" and (container is None or container.phase == "pending"):
             await self._remove_unless_name_reused(id, intent)
         elif intent.work == "resize" and container is not None:
@@ -308,8 +308,8 @@ class RootVolumes:
     async def _remove_unless_name_reused(self, id: str, intent: VolumeIntent) -> None:
         """Delete the volumes of an interrupted creation, unless another container has taken the name since."""
         if name_reservations.find_owner(self._node.store.view(), intent.name) in (None, id):
-            made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
-            await self.remove(made, intent.snapshots)
+            created = Container(name=intent.name, member=self._node.member, pool=intent.pool)
+            await self.remove(created, intent.snapshots)
 
 
 async def _source_snapshots(origin: ContainerSource, pool: str) -> tuple[Snapshot, ...]:

@@ -50,11 +50,11 @@ def find(config: Mapping[str, str], devices: Devices) -> list[Setting]:
     """Return the unsupported settings of an expanded configuration, sorted.
 
     `volatile.*` keys are left out: they are another server's state, not settings."""
-    found = [Setting("", key, config[key]) for key in _rejected(CONTAINER_KEYS, config)]
+    rejected = [Setting("", key, config[key]) for key in _rejected(CONTAINER_KEYS, config)]
     for name, device in devices.items():
         kind = DEVICE_TYPES[device["type"]]
-        found += [Setting(name, key, device[key]) for key in {*_rejected(kind.table, device), *kind.unused(device)}]
-    return sorted(one for one in found if not one.key.startswith("volatile."))
+        rejected += [Setting(name, key, device[key]) for key in {*_rejected(kind.table, device), *kind.unused(device)}]
+    return sorted(stat_result for stat_result in rejected if not stat_result.key.startswith("volatile."))
 
 
 def _rejected(table: Table, config: Mapping[str, str]) -> Iterator[str]:
@@ -66,22 +66,22 @@ def _rejected(table: Table, config: Mapping[str, str]) -> Iterator[str]:
             yield key
 
 
-def check_start(found: Expanded) -> None:
+def check_start(instance: Expanded) -> None:
     """Log a warning for each unsupported setting of a container that is about to start.
 
     Raises:
         NodeError: An unsupported setting is a restriction, which would not be enforced.
     """
-    check_restrictions(found)
-    for setting in find(found.config, found.devices):
-        logger.warning("unsupported configuration key has no effect", container=found.name, key=str(setting))
+    check_restrictions(instance)
+    for setting in find(instance.config, instance.devices):
+        logger.warning("unsupported configuration key has no effect", container=instance.name, key=str(setting))
 
 
-def check_restrictions(found: Expanded) -> None:
+def check_restrictions(instance: Expanded) -> None:
     """Raise NodeError if a container has an unsupported limit or security key that would be ignored."""
-    if restrictions := [str(one) for one in find(found.config, found.devices) if one.is_restriction]:
+    if restrictions := [str(setting) for setting in find(instance.config, instance.devices) if setting.is_restriction]:
         raise NodeError(
-            f'Cannot start container "{found.name}": lxd-node cannot enforce {", ".join(restrictions)}. '
+            f'Cannot start container "{instance.name}": lxd-node cannot enforce {", ".join(restrictions)}. '
             "Unset the key in the container or its profile"
         )
 

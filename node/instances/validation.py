@@ -92,13 +92,13 @@ def find_profiles_for_create(view: View, names: list[str]) -> list[tuple[str, Pr
     """
     if len(set(names)) != len(names):
         raise Invalid("Duplicate profile found in request")
-    found = []
+    profile_records = []
     for name in names:
         try:
-            found.append(view.get_by_name(PROFILES, name))
+            profile_records.append(view.get_by_name(PROFILES, name))
         except NotFound:
             raise Invalid(f"Requested profile '{name}' doesn't exist") from None
-    return found
+    return profile_records
 
 
 def find_profiles_for_update(view: View, profiles: list[str]) -> list[Any]:
@@ -145,17 +145,18 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
             raise NodeError(f'Invalid devices: Device validation failed for "{name}": {message}')
 
 
-def check_start(view: View, found: Expanded) -> None:
+def check_start(view: View, instance: Expanded) -> None:
     """Raise NodeError, with LXD's message, if a static address does not fit the current subnet of its network."""
-    for name, nic, key in _static_addresses(found.devices):
-        if message := _address_error(view, found.container.member, nic, key):
+    for name, nic, key in _static_addresses(instance.devices):
+        if message := _address_error(view, instance.container.member, nic, key):
             raise NodeError(f'Failed start validation for device "{name}": {message}')
 
 
-def unserved_addresses(view: View, found: Expanded) -> list[str]:
+def unserved_addresses(view: View, instance: Expanded) -> list[str]:
     """Describe each static IP address of a container that neither DHCP nor an IP filter would use."""
     reasons = (
-        (name, _unserved(view, found.container.member, nic, key)) for name, nic, key in _static_addresses(found.devices)
+        (name, _unserved(view, instance.container.member, nic, key))
+        for name, nic, key in _static_addresses(instance.devices)
     )
     return [f"{name}: {reason}" for name, reason in reasons if reason]
 
@@ -215,8 +216,8 @@ def check_inherited_root_disk(
         return
     inherited = sum(map(is_root, overlay(profiles, {}, new)[1].values()))
     if inherited != 1:
-        found = "none was found" if inherited == 0 else "conflicting devices were found"
-        raise NodeError(f"Update will cause the container to rely on a profile's root disk device but {found}.")
+        problem = "none was found" if inherited == 0 else "conflicting devices were found"
+        raise NodeError(f"Update will cause the container to rely on a profile's root disk device but {problem}.")
 
 
 def check_root_disk(old: Container, devices: Devices, local: Mapping[str, Mapping[str, str]]) -> None:

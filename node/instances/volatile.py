@@ -197,14 +197,14 @@ def set_idmap(
 
 def is_idmap_current(host: Range | None, config: Mapping[str, str], volatile: Mapping[str, str]) -> bool:
     """Return whether `volatile.idmap.next` still matches the configuration, which a profile may have changed."""
-    found = idmap.decode(volatile.get("volatile.idmap.next", ""))
+    next_idmap = idmap.decode(volatile.get("volatile.idmap.next", ""))
     if is_true(config.get("security.privileged")) or host is None:
-        return not found
+        return not next_idmap
     base = 0
     if is_true(config.get("security.idmap.isolated")):
         base = int(config.get("security.idmap.base") or volatile.get("volatile.idmap.base") or 0)
         host = Range(base, int(config.get("security.idmap.size") or MIN_RANGE_SIZE))
-    return found == _with_raw(host.full_map(), config)
+    return next_idmap == _with_raw(host.full_map(), config)
 
 
 IDMAP_KEYS = (

@@ -57,10 +57,10 @@ def check_not_member_key(view: View, pair: KeyPair) -> None:
     Raises:
         Invalid: The key belongs to a member.
     """
-    for _id, one in view.all(MEMBERS) if is_clustered(view) else ():
-        is_its = pair.fingerprint == one.next_fingerprint or have_same_key(pair.certificate, one.certificate)
-        if is_its and one.phase != "removed":
-            raise Invalid(f"This key belongs to member {one.name}: the cluster needs a different key")
+    for _id, member in view.all(MEMBERS) if is_clustered(view) else ():
+        is_its = pair.fingerprint == member.next_fingerprint or have_same_key(pair.certificate, member.certificate)
+        if is_its and member.phase != "removed":
+            raise Invalid(f"This key belongs to member {member.name}: the cluster needs a different key")
 
 
 def check_own_key(view: View, number: int, certificate: str) -> None:
@@ -93,10 +93,10 @@ def get_by_name(view: View, name: str) -> Member:
     Raises:
         NotFound: There is no such member.
     """
-    found = next((m for m in members(view) if m.name == name), None)
-    if found is None:
+    member = next((m for m in members(view) if m.name == name), None)
+    if member is None:
         raise NotFound(f"Node '{name}' not found")
-    return found
+    return member
 
 
 def resolve_target(view: View, name: str) -> int:
@@ -113,8 +113,8 @@ def resolve_target(view: View, name: str) -> int:
 
 def name_of(view: View, number: int) -> str:
     """Return a member's name as shown in the `location` of containers and volumes, or "none" if it is unknown."""
-    found = find_member(view, number)
-    return found.name if found else STANDALONE
+    member = find_member(view, number)
+    return member.name if member else STANDALONE
 
 
 def first_member(tx: Tx, fresh: Member) -> None:
@@ -124,14 +124,14 @@ def first_member(tx: Tx, fresh: Member) -> None:
     tx.register_name(KIND, fresh.name, str(fresh.number))
 
 
-def pins(view: View, found: Member) -> set[str]:
+def pins(view: View, member: Member) -> set[str]:
     """Return the certificate fingerprints to accept when connecting to a member.
 
     For a member that runs the first release, this includes the cluster certificate, to allow rolling upgrades.
     """
-    known = {found.fingerprint, found.next_fingerprint} - {""}
-    if not found.presents_own_key and (shown := view.get(CLUSTERS, CLUSTER)) and shown.certificate:
-        known.add(fingerprint_of_pem(shown.certificate))
+    known = {member.fingerprint, member.next_fingerprint} - {""}
+    if not member.presents_own_key and (cluster := view.get(CLUSTERS, CLUSTER)) and cluster.certificate:
+        known.add(fingerprint_of_pem(cluster.certificate))
     return known
 
 
@@ -209,8 +209,8 @@ def make_standalone(tx: Tx, number: int) -> None:
     old = find_member(tx, number)
     assert old is not None, "the database contains this member's record"
     tx.put(CLUSTERS, CLUSTER, Cluster())
-    alone = msgspec.structs.replace(old, name=STANDALONE, address="", phase="member", voter=True)
-    tx.put(MEMBERS, str(number), alone)
+    standalone = msgspec.structs.replace(old, name=STANDALONE, address="", phase="member", voter=True)
+    tx.put(MEMBERS, str(number), standalone)
     if tx.find(KIND, old.name) == str(number):
         tx.release_name(KIND, old.name)
     tx.register_name(KIND, STANDALONE, str(number))
@@ -263,13 +263,15 @@ def _check_distinct(other: Member, joiner: Member) -> None:
 
 def unfinished_joins(view: View, fingerprint: str) -> list[int]:
     """Return the member IDs of earlier, incomplete joins by the server with this key fingerprint."""
-    found = (other for _id, other in view.all(MEMBERS) if other.fingerprint == fingerprint)
-    return [other.number for other in found if other.phase == "joining"]
+    matches = (other for _id, other in view.all(MEMBERS) if other.fingerprint == fingerprint)
+    return [other.number for other in matches if other.phase == "joining"]
 
 
 def joining(view: View, name: str) -> Member | None:
     """Return the member with this name that is still joining, or None."""
-    return next((one for _id, one in view.all(MEMBERS) if one.phase == "joining" and one.name == name), None)
+    return next(
+        (member for _id, member in view.all(MEMBERS) if member.phase == "joining" and member.name == name), None
+    )
 
 
 class IncarnationMismatch(Exception):
@@ -310,11 +312,11 @@ def cancel_removal(tx: Tx, number: int, remover: int) -> None:
 
     The record is rewritten even if unchanged, so that a delayed transaction that starts the removal conflicts.
     """
-    found = find_member(tx, number)
-    if found is not None and found.phase != "removed":
-        if found.phase == "leaving" and found.remover in (0, remover):
-            found = msgspec.structs.replace(found, phase="member", remover=0)
-        tx.put(MEMBERS, str(number), found)
+    member = find_member(tx, number)
+    if member is not None and member.phase != "removed":
+        if member.phase == "leaving" and member.remover in (0, remover):
+            member = msgspec.structs.replace(member, phase="member", remover=0)
+        tx.put(MEMBERS, str(number), member)
 
 
 def rename(tx: Tx, name: str, new: str) -> None:
@@ -342,13 +344,13 @@ def check_removable(view: View) -> None:
         raise NodeError("node is the only node in the cluster")
 
 
-def remove(tx: Tx, leaving: Member) -> None:
+def remove(tx: Tx, departing: Member) -> None:
     """Mark a member as removed, release its name and stop trusting its key. Its ID is never reused.
 
     All Candid logins are revoked, because the member knows their signing key. Removals that it started are cancelled,
     because no other member would finish them.
     """
-    current = _get_member(tx, leaving.number)
+    current = _get_member(tx, departing.number)
     for other in members(tx):
         if other.phase == "leaving" and other.remover == current.number:
             cancel_removal(tx, other.number, current.number)
@@ -358,7 +360,7 @@ def remove(tx: Tx, leaving: Member) -> None:
 
 
 def _get_member(tx: Tx, number: int) -> Member:
-    found = find_member(tx, number)
-    if found is None or found.phase == "removed":
+    member = find_member(tx, number)
+    if member is None or member.phase == "removed":
         raise NotFound(f"member {number} is not in the cluster")
-    return found
+    return member

@@ -50,20 +50,20 @@ class Peers:
         Raises:
             Unavailable: The member is unknown or unreachable.
         """
-        found = find_member(self._store.view(), number)
-        if found is None:
+        member = find_member(self._store.view(), number)
+        if member is None:
             raise Unavailable(f"member {number} is not in the cluster")
-        keys = pins(self._store.view(), found)
+        keys = pins(self._store.view(), member)
         try:
-            return await dial_member(self._directory, found.address, keys)
+            return await dial_member(self._directory, member.address, keys)
         except Unavailable as error:
-            raise Unavailable(f"{error}. Start lxd-node on member {found.name}, or check its network") from error
+            raise Unavailable(f"{error}. Start lxd-node on member {member.name}, or check its network") from error
 
     def address_and_pins(self, number: int) -> tuple[str, set[str]]:
         """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
         view = self._store.view()
-        found = find_member(view, number)
-        return (found.address, pins(view, found)) if found else ("", set())
+        member = find_member(view, number)
+        return (member.address, pins(view, member)) if member else ("", set())
 
     @asynccontextmanager
     async def connected(self, number: int) -> AsyncIterator[trio.abc.Stream]:

@@ -167,7 +167,8 @@ def decode_header(data: bytes) -> Header:
     """
     message = _parse("MigrationHeader", data)
     idmap = tuple(
-        Entry(one.isuid, one.isgid, Hostid=one.hostid, Nsid=one.nsid, Maprange=one.maprange) for one in message.idmap
+        Entry(entry.isuid, entry.isgid, Hostid=entry.hostid, Nsid=entry.nsid, Maprange=entry.maprange)
+        for entry in message.idmap
     )
     return Header(
         fs=message.fs,
@@ -181,7 +182,7 @@ def decode_header(data: bytes) -> Header:
 
 
 def _features(message: Any) -> frozenset[str]:
-    return frozenset(one.name for one, on in message.ListFields() if on)
+    return frozenset(field.name for field, on in message.ListFields() if on)
 
 
 def _snapshots(message: Any) -> tuple[Snapshot, ...]:
@@ -192,14 +193,14 @@ def _snapshots(message: Any) -> tuple[Snapshot, ...]:
         )
     if len(message.snapshots) != len(message.snapshotNames):
         return tuple(Snapshot(name) for name in message.snapshotNames)
-    return tuple(_snapshot(one) for one in message.snapshots)
+    return tuple(_snapshot(snapshot) for snapshot in message.snapshots)
 
 
 def _snapshot(message: Any) -> Snapshot:
     return Snapshot(
         name=message.name,
-        config={one.key: one.value for one in message.localConfig},
-        devices={one.name: {pair.key: pair.value for pair in one.config} for one in message.localDevices},
+        config={setting.key: setting.value for setting in message.localConfig},
+        devices={device.name: {pair.key: pair.value for pair in device.config} for device in message.localDevices},
         profiles=list(message.profiles),
         ephemeral=message.ephemeral,
         architecture=message.architecture,
@@ -281,11 +282,11 @@ def _declare(message: descriptor_pb2.DescriptorProto, number: str, name: str, ki
     form = descriptor_pb2.FieldDescriptorProto
     scalars = {"bool": form.TYPE_BOOL, "int32": form.TYPE_INT32, "int64": form.TYPE_INT64, "string": form.TYPE_STRING}
     label = {"!": form.LABEL_REQUIRED, "*": form.LABEL_REPEATED}.get(kind[-1], form.LABEL_OPTIONAL)
-    found = message.field.add(name=name, number=int(number), label=label)
+    descriptor = message.field.add(name=name, number=int(number), label=label)
     if scalar := scalars.get(kind.rstrip("!*")):
-        found.type = scalar
+        descriptor.type = scalar
     else:
-        found.type, found.type_name = form.TYPE_MESSAGE, f".lxdnode.{kind.rstrip('!*')}"
+        descriptor.type, descriptor.type_name = form.TYPE_MESSAGE, f".lxdnode.{kind.rstrip('!*')}"
 
 
 _classes = _build()

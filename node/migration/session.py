@@ -140,20 +140,20 @@ async def send(
         items = [*items[:-1], replace(last, freeze=partial(_synced, last.path)), last]
     offer = replace(header, fs=BTRFS, btrfs_features=BTRFS_FEATURES) if native else header
     await control.send(encode_header(replace(offer, features=features)))
-    answer = await _receive_sink_header(control)
-    if answer.refresh:
-        wanted = {one.name for one in answer.snapshots}
-        older = (item for item, one in zip(items, header.snapshots, strict=False) if one.name in wanted)
+    sink_header = await _receive_sink_header(control)
+    if sink_header.refresh:
+        wanted = {snapshot.name for snapshot in sink_header.snapshots}
+        older = (item for item, snapshot in zip(items, header.snapshots, strict=False) if snapshot.name in wanted)
         items, native = [*older, *items[len(header.snapshots) :]], None
-    if message := _negotiation_error(header, answer, is_live=cutover is not None):
+    if message := _negotiation_error(header, sink_header, is_live=cutover is not None):
         await _send_result(control, MigrationResult(False, message))
         raise NodeError(message)
-    sender, has_arrived = _Sender(sockets, answer, report, native.bwlimit if native else ""), trio.Event()
+    sender, has_arrived = _Sender(sockets, sink_header, report, native.bwlimit if native else ""), trio.Event()
     with unwrap_exception_groups():
         async with trio.open_nursery() as nursery:
             if cutover:
                 nursery.start_soon(sender.send_running, items, cutover, has_arrived)
-            elif native and answer.fs == BTRFS:
+            elif native and sink_header.fs == BTRFS:
                 nursery.start_soon(sender.send_streams, native)
             else:
                 nursery.start_soon(sender.send_all, items)
@@ -165,11 +165,11 @@ async def send(
         raise NodeError(result.message or _ABORTED)
 
 
-def _negotiation_error(offer: Header, answer: Header, *, is_live: bool) -> str:
+def _negotiation_error(offer: Header, sink_header: Header, *, is_live: bool) -> str:
     """Return an error message if the sink's header is incompatible with the source's offer, otherwise ""."""
-    if is_live and answer.criu != LIVE:
+    if is_live and sink_header.criu != LIVE:
         return "Got no CRIU socket type for live migration"
-    if (offer.fs == BLOCK) != (answer.fs == BLOCK):
+    if (offer.fs == BLOCK) != (sink_header.fs == BLOCK):
         return (
             "One server has a block volume and the other a file system volume: request the content type of the source"
         )
@@ -222,12 +222,12 @@ class _Sender:
     LXD 5.0.2 enables all rsync features that it knows, whether or not they were offered.
     """
 
-    def __init__(self, sockets: MigrationSockets, answer: Header, report: ProgressCallback, limit: str) -> None:
+    def __init__(self, sockets: MigrationSockets, sink_header: Header, report: ProgressCallback, limit: str) -> None:
         self._sockets = sockets
         self._limit = limit
-        self._features = answer.features & rsync.FEATURES
-        self._btrfs_features = answer.btrfs_features
-        self._is_block = answer.fs == BLOCK
+        self._features = sink_header.features & rsync.FEATURES
+        self._btrfs_features = sink_header.btrfs_features
+        self._is_block = sink_header.fs == BLOCK
         self._report = report
 
     async def send_all(self, items: Sequence[VolumeToSend]) -> None:
@@ -241,10 +241,10 @@ class _Sender:
         async with self._report_failure(), native.open_streams(self._fits) as streams:
             if "migration_header" in self._btrfs_features:
                 files = FilesystemChannel(await self._sockets.get(FS_SOCKET), "subvolumes", self._report)
-                await files.send(encode_subvolumes([one for one, _stream in streams]))
+                await files.send(encode_subvolumes([snapshot for snapshot, _stream in streams]))
                 await files.send_eof()
-            for one, stream in streams:
-                name = f"{native.name}/{one.snapshot}".rstrip("/")
+            for snapshot, stream in streams:
+                name = f"{native.name}/{snapshot.snapshot}".rstrip("/")
                 await FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report).send_all(stream)
 
     def _fits(self, subvolumes: list[Subvolume]) -> bool:
@@ -333,12 +333,12 @@ class Sink:
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
         self.has_streams = native and self.header.fs == BTRFS and criu != LIVE
         self._listed = self.header.btrfs_features & BTRFS_FEATURES if self.has_streams else frozenset()
-        way = BLOCK if is_block else BTRFS if self.has_streams else RSYNC
-        answer = Header(way, taken, features=self._features, btrfs_features=self._listed)
+        transport = BLOCK if is_block else BTRFS if self.has_streams else RSYNC
+        sink_header = Header(transport, taken, features=self._features, btrfs_features=self._listed)
         if only is not None:
-            lacking = tuple(one for one in self.header.snapshots if one.name in only)
-            answer = replace(answer, refresh=True, snapshots=lacking)
-        await self._control.send(encode_header(answer))
+            lacking = tuple(snapshot for snapshot in self.header.snapshots if snapshot.name in only)
+            sink_header = replace(sink_header, refresh=True, snapshots=lacking)
+        await self._control.send(encode_header(sink_header))
         if taken != criu:
             raise NodeError(_LIVE_NOT_REQUESTED)
 
@@ -355,7 +355,7 @@ class Sink:
 
         Each volume is followed by its nested subvolumes.
         """
-        volumes = [*(Subvolume("/", one.name) for one in self.header.snapshots), Subvolume("/")]
+        volumes = [*(Subvolume("/", snapshot.name) for snapshot in self.header.snapshots), Subvolume("/")]
         if "migration_header" not in self._listed:
             return volumes
         text = bytearray()
@@ -367,10 +367,10 @@ class Sink:
                     raise NodeError(f"The other server's list of subvolumes is more than {MAX_MESSAGE_SIZE} bytes")
 
         await self.receive_stream("subvolumes", read)
-        found = await trio.to_thread.run_sync(decode_subvolumes, bytes(text))
-        if [Subvolume("/", one.snapshot) for one in found if one.path == "/"] != volumes:
+        subvolumes = await trio.to_thread.run_sync(decode_subvolumes, bytes(text))
+        if [Subvolume("/", stat_result.snapshot) for stat_result in subvolumes if stat_result.path == "/"] != volumes:
             raise NodeError("The other server's list of subvolumes does not match its migration header")
-        return found
+        return subvolumes
 
     async def receive_stream(self, name: str, use: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
         """Receive the next btrfs or block stream of a migration, passing its chunks to the callback `use`."""

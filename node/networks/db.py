@@ -40,7 +40,7 @@ def define(tx: Tx, network: Network, member: int, config: Mapping[str, str]) -> 
     definition_db.define(NOUN, tx, network, member, config)
 
 
-def begin(tx: Tx, network: Network, me: int) -> str:
+def begin(tx: Tx, network: Network, local_member: int) -> str:
     """Begin creating a network on all members, and return its ID.
 
     If the request has no description, that of the pending network is kept.
@@ -51,7 +51,7 @@ def begin(tx: Tx, network: Network, me: int) -> str:
     if known is not None and not network.description:
         network = msgspec.structs.replace(network, description=known.description)
     try:
-        return definition_db.begin(NOUN, tx, network, me)
+        return definition_db.begin(NOUN, tx, network, local_member)
     except AlreadyExists as error:
         raise Invalid(str(error)) from None
 
@@ -68,21 +68,23 @@ def _check_no_member_in_subnet(view: View, name: str, config: Mapping[str, str])
                 raise Invalid(f"{key} of network {name} must not be in the subnet of member {member.name} ({host})")
 
 
-def visible_config(view: View, network: Network, me: int, target: int | None) -> dict[str, str]:
+def visible_config(view: View, network: Network, local_member: int, target: int | None) -> dict[str, str]:
     """Return a network's configuration as shown to clients.
 
     Member-specific keys are included only if `target` is given or the server is not clustered.
     """
     if target is not None:
         return network.config_for(target)
-    return dict(network.config) if is_clustered(view) else network.config_for(me)
+    return dict(network.config) if is_clustered(view) else network.config_for(local_member)
 
 
-def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: int, *, is_target: bool = False) -> bool:
+def replace(
+    tx: Tx, id: str, description: str, config: Mapping[str, str], local_member: int, *, is_target: bool = False
+) -> bool:
     """Replace a network's description and configuration, and return whether members must apply the change.
 
     Args:
-        is_target: Change only the member-specific keys of member `me`.
+        is_target: Change only the member-specific keys of member `local_member`.
     """
     network = tx.get(NETWORKS, id)
     if network is None or network.phase == "deleting":
@@ -91,13 +93,13 @@ def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: in
     if is_clustered(tx) and not is_target:
         for key in member_config:
             raise Invalid(f"node-specific config key {key} can't be changed")
-        member_config = network.member_state(me).config
+        member_config = network.member_state(local_member).config
     member_config, new = without_empty(member_config), without_empty(config)
     try:
         keys.check(network.name, new)
     except InvalidKey as error:
         raise Invalid(str(error)) from None
-    old = network.config_for(me)
+    old = network.config_for(local_member)
     new |= member_config
     changed = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
     _check_no_member_in_subnet(tx, network.name, {key: new[key] for key in changed if key in new})
@@ -106,7 +108,7 @@ def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: in
     if is_target and shared != network.config:
         raise Invalid("Only node-specific config keys can be changed with a target")
     definition_db.update(NOUN, tx, id, description, shared, needs_apply)
-    definition_db.set_member_config(NOUN, tx, id, me, member_config)
+    definition_db.set_member_config(NOUN, tx, id, local_member, member_config)
     return needs_apply
 
 

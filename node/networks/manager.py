@@ -112,15 +112,15 @@ class Networks(ResourceReconciler[Network]):
         async with self._dnsmasq_lock:
             await self._write_hosts_of(await self._static_leases.by_network(self._node.log, self.held_addresses()))
 
-    async def _write_hosts_of(self, found: Mapping[str, list[StaticLease]]) -> None:
+    async def _write_hosts_of(self, by_network: Mapping[str, list[StaticLease]]) -> None:
         for name, bridge in list(self._running.items()):
-            hosts, before = found.get(name, []), self._hosts.get(name, [])
+            hosts, before = by_network.get(name, []), self._hosts.get(name, [])
             if hosts == before:
                 continue
             try:
                 bridge.write_hosts(hosts)
-                gone = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
-                if stale := gone | self._displaced(bridge, hosts):
+                removed = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
+                if stale := removed | self._displaced(bridge, hosts):
                     await bridge.release_leases(stale)
             except (OSError, DriverError) as error:
                 logger.warning("failed to write static DHCP leases", network=name, error=str(error))
@@ -136,8 +136,12 @@ class Networks(ResourceReconciler[Network]):
             return set()
         held = self.held_addresses()
         stopped = {host.hwaddr for host in hosts if (bridge.name, host.hwaddr) not in held}
-        found = bridge.dhcp_server().leases
-        return {one.hwaddr for one in found if owners.get(one.address, one.hwaddr) != one.hwaddr} & stopped
+        leases = bridge.dhcp_server().leases
+        return {
+            stat_result.hwaddr
+            for stat_result in leases
+            if owners.get(stat_result.address, stat_result.hwaddr) != stat_result.hwaddr
+        } & stopped
 
     async def dhcp_server(self, name: str) -> DhcpServer | None:
         """Return the state of a network's DHCP server on this member, or None for an unmanaged bridge."""
@@ -156,24 +160,24 @@ class Networks(ResourceReconciler[Network]):
         Raises:
             NodeError: No free subnet was found.
         """
-        found = dict(config)
-        if is_fan(found):
-            if found.get("fan.underlay_subnet", "auto") in ("", "auto"):
-                found["fan.underlay_subnet"] = await self._find_underlay()
+        updated = dict(config)
+        if is_fan(updated):
+            if updated.get("fan.underlay_subnet", "auto") in ("", "auto"):
+                updated["fan.underlay_subnet"] = await self._find_underlay()
         elif is_new:
-            found.setdefault("ipv4.address", "auto")
+            updated.setdefault("ipv4.address", "auto")
             if addresses.has_ipv6():
-                found.setdefault("ipv6.address", "auto")
-        wanted = [version for version in (4, 6) if found.get(f"ipv{version}.address") == "auto"]
+                updated.setdefault("ipv6.address", "auto")
+        wanted = [version for version in (4, 6) if updated.get(f"ipv{version}.address") == "auto"]
         try:
             async with trio.open_nursery() as nursery:
                 for version in wanted:
-                    nursery.start_soon(self._choose_subnet, version, found)
+                    nursery.start_soon(self._choose_subnet, version, updated)
         except* DriverError as errors:
             raise NodeError(str(errors.exceptions[0])) from None
         for version in wanted if is_new else ():
-            found.setdefault(f"ipv{version}.nat", "true")
-        return found
+            updated.setdefault(f"ipv{version}.nat", "true")
+        return updated
 
     async def _find_underlay(self) -> str:
         try:
@@ -236,8 +240,8 @@ class Networks(ResourceReconciler[Network]):
         except DriverError as error:
             raise Invalid(str(error)) from None
         known = {(lease.hwaddr, lease.address) for lease in static}
-        found = [*static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
-        return [asdict(lease) for lease in found]
+        all_leases = [*static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
+        return [asdict(lease) for lease in all_leases]
 
 
 def _move(old: Bridge, new: Bridge) -> None:

@@ -99,12 +99,12 @@ class NetworkRepairer:
             self._rules_changed |= of_rules
             self._wakeup.set()
 
-    async def _wake_when_discovered(self, found: trio.Event) -> None:
+    async def _wake_when_discovered(self, wakeup: trio.Event) -> None:
         """Trigger a check once running containers are known.
 
         A bridge recreated at daemon startup has lost its ports.
         """
-        await found.wait()
+        await wakeup.wait()
         self._wakeup.set()
 
     async def _wait_for_trigger(self) -> None:
@@ -210,8 +210,9 @@ class NetworkRepairer:
         """Recreate the nftables tables of devices after the ruleset was flushed."""
         names = {item["table"]["name"] for item in listing if "table" in item}
         devices = self._node.directory / "devices"
-        for note in await trio.to_thread.run_sync(nftables.find_removed, devices, names):
-            await trio.to_thread.run_sync(nftables.load, note)
+        for problem in await trio.to_thread.run_sync(nftables.find_removed, devices, names):
+            await trio.to_thread.run_sync(nftables.load, problem)
             logger.warning(
-                "restored the firewall rules of a device that another program has removed", container=note.parent.name
+                "restored the firewall rules of a device that another program has removed",
+                container=problem.parent.name,
             )

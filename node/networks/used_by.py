@@ -45,10 +45,10 @@ def nics(view: View) -> Iterator[Nic]:
         yield from nics_of(expand(view, id))
 
 
-def nics_of(found: Expanded) -> Iterator[Nic]:
+def nics_of(instance: Expanded) -> Iterator[Nic]:
     """Yield the NICs of one container."""
-    for name, device in found.effective_devices.items():
-        if nic := describe(found.name, name, device, found.local.get(f"volatile.{name}.hwaddr", "")):
+    for name, device in instance.effective_devices.items():
+        if nic := describe(instance.name, name, device, instance.local.get(f"volatile.{name}.hwaddr", "")):
             yield nic
 
 
@@ -87,12 +87,12 @@ def containers(view: View, network: str) -> list[str]:
 
 async def by_network(view: View) -> dict[str, list[str]]:
     """Return the sorted names of the containers attached to each network or host interface, in one scan."""
-    found: dict[str, set[str]] = {}
+    result: dict[str, set[str]] = {}
     for count, nic in enumerate(nics(view), 1):
-        found.setdefault(nic.parent, set()).add(nic.container)
+        result.setdefault(nic.parent, set()).add(nic.container)
         if count % _SCAN_BATCH_SIZE == 0:
             await trio.lowlevel.checkpoint()
-    return {parent: sorted(names) for parent, names in found.items()}
+    return {parent: sorted(names) for parent, names in result.items()}
 
 
 @dataclass(frozen=True)
@@ -105,14 +105,14 @@ class _Candidate:
     rank: tuple[bool, bool, float, float]
 
 
-def _candidates(found: Expanded, member: int) -> list[_Candidate]:
+def _candidates(instance: Expanded, member: int) -> list[_Candidate]:
     """Return the static lease requests of a container's NICs.
 
     Running containers rank first, then this member's, then the most recently used, which may still hold the lease.
     """
-    container, status = found.container, found.status
+    container, status = instance.container, instance.status
     rank = (status.state != STOPPED, container.member == member, status.last_used_at, -container.created_at)
-    return [_Candidate(found.id, nic.parent, host, rank) for nic in nics_of(found) if (host := host_of(nic))]
+    return [_Candidate(instance.id, nic.parent, host, rank) for nic in nics_of(instance) if (host := host_of(nic))]
 
 
 def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
@@ -122,18 +122,18 @@ def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, lis
     """
     owners = dict(held)
 
-    def wins(one: _Candidate, address: str) -> bool:
-        return bool(address) and owners.setdefault((one.network, address), one.id) == one.id
+    def wins(candidate: _Candidate, address: str) -> bool:
+        return bool(address) and owners.setdefault((candidate.network, address), candidate.id) == candidate.id
 
-    found: dict[str, list[StaticLease]] = {}
-    for one in sorted(candidates, key=lambda one: one.rank, reverse=True):
-        if wins(one, (host := one.host).hwaddr):
-            if host.ipv4 and not wins(one, host.ipv4):
+    result: dict[str, list[StaticLease]] = {}
+    for candidate in sorted(candidates, key=lambda candidate: candidate.rank, reverse=True):
+        if wins(candidate, (host := candidate.host).hwaddr):
+            if host.ipv4 and not wins(candidate, host.ipv4):
                 host = replace(host, ipv4="")
-            if host.ipv6 and not wins(one, host.ipv6):
+            if host.ipv6 and not wins(candidate, host.ipv6):
                 host = replace(host, ipv6="")
-            found.setdefault(one.network, []).append(host)
-    return {network: sorted(hosts, key=lambda host: host.name) for network, hosts in found.items()}
+            result.setdefault(candidate.network, []).append(host)
+    return {network: sorted(hosts, key=lambda host: host.name) for network, hosts in result.items()}
 
 
 class StaticLeases:
@@ -162,7 +162,7 @@ class StaticLeases:
             if count % _SCAN_BATCH_SIZE == 0:
                 await trio.lowlevel.checkpoint()
         self._log, self._index, self._by_container = log, view.state.index, known
-        return _resolve([one for id in sorted(known) for one in known[id]], held)
+        return _resolve([lease for id in sorted(known) for lease in known[id]], held)
 
     def _changed(self, log: RaftNode) -> set[str] | None:
         """Return the IDs of the containers whose NICs may have changed since the last call, or None if any may have."""

@@ -72,18 +72,18 @@ class EventForwarder:
 
     async def operations(self) -> list[dict[str, Any]]:
         """Return the operations of all other reachable members, as API objects."""
-        found: list[dict[str, Any]] = []
+        operations: list[dict[str, Any]] = []
 
         async def ask(number: int) -> None:
             try:
-                found.extend(await self._operations_of(number))
+                operations.extend(await self._operations_of(number))
             except NodeError as error:
                 logger.info("failed to list the operations of a member", member=number, error=str(error))
 
         async with trio.open_nursery() as nursery:
             for number in self._others():
                 nursery.start_soon(ask, number)
-        return found
+        return operations
 
     async def run(self, raft: RaftNode) -> None:
         """Keep an events websocket open to every other member while local clients listen, until cancelled."""
@@ -134,9 +134,9 @@ class EventForwarder:
             except* _FEED_ERRORS as errors:
                 if feed.live.is_set() or not logged:  # Log once per outage.
                     broken = isinstance(errors.exceptions[0], ConnectionClosed)
-                    why = "the connection was closed" if broken else str(errors.exceptions[0])
+                    reason = "the connection was closed" if broken else str(errors.exceptions[0])
                     logger.info(
-                        "cannot receive events from a member", member=name_of(self._store.view(), number), why=why
+                        "cannot receive events from a member", member=name_of(self._store.view(), number), reason=reason
                     )
                 logged = True
             if feed.live.is_set():

@@ -178,19 +178,19 @@ class Operation:
             self._end(SUCCESS)
             logger.info("operation ended", **self._summary())
         except Exception as error:
-            found = first_exception(error)
+            cause = first_exception(error)
             # By status, not by type: the work may have wrapped the exception in its own.
-            if self.status == CANCELLING and not is_internal_error(found):
+            if self.status == CANCELLING and not is_internal_error(cause):
                 # Clients take an empty `err` for success, and `lxc move` would then delete the source.
                 self._end(CANCELLED, "" if self.kind == "token" else cancellation.CANCELLED_MESSAGE)
                 logger.info("operation cancelled", **self._summary())
-                for note in getattr(found, "__notes__", ()):
-                    logger.warning("cancelled operation was not rolled back completely", **self._summary(), why=note)
+                for note in getattr(cause, "__notes__", ()):
+                    logger.warning("cancelled operation was not rolled back completely", **self._summary(), reason=note)
                 return
-            fault = {"exc_info": error} if is_internal_error(found) else {}
+            fault = {"exc_info": error} if is_internal_error(cause) else {}
             names = [url.rpartition("/")[2] for url in self._summary()["objects"]]
-            self._end(FAILURE, error_message(found, " ".join([self.description, *names])))
-            logger.warning("operation failed", **self._summary(), why=self.err, **fault)
+            self._end(FAILURE, error_message(cause, " ".join([self.description, *names])))
+            logger.warning("operation failed", **self._summary(), reason=self.err, **fault)
         except trio.Cancelled:
             # The daemon is shutting down. Tell the clients that are waiting.
             self._end(FAILURE, "the daemon was shut down")
@@ -202,7 +202,12 @@ class Operation:
         if fingerprint := (self.metadata or {}).get("fingerprint"):  # Set for a newly imported image.
             objects.append(f"/1.0/images/{fingerprint}")
         seconds = (datetime.now(UTC) - self.created_at).total_seconds()
-        return {"what": self.description, "objects": objects, "author": self.author, "seconds": round(seconds, 3)}
+        return {
+            "description": self.description,
+            "objects": objects,
+            "author": self.author,
+            "seconds": round(seconds, 3),
+        }
 
     def begin(self) -> None:
         """Mark the operation as running."""
@@ -326,7 +331,7 @@ class Operations:
                 fault = {"exc_info": error} if is_internal_error(first_exception(error)) else {}
                 logger.warning(
                     "background work failed after the response was sent",
-                    why=error_message(first_exception(error)),
+                    reason=error_message(first_exception(error)),
                     **fault,
                 )
             failures.append(error)
@@ -357,10 +362,10 @@ class Operations:
         """
         if id in self._results:
             return self._results[id][0]
-        found = self._known.get(id)
-        if found is None:
+        operation = self._known.get(id)
+        if operation is None:
             raise NotFound(f"Operation '{id}' not found")
-        return found
+        return operation
 
     def all(self) -> list[Operation]:
         """Return the running and recently finished operations, oldest first."""
@@ -368,7 +373,7 @@ class Operations:
 
     def tokens(self) -> list[Operation]:
         """Return the token operations that have been neither revoked nor used."""
-        return [one for one in self.all() if one.kind == "token" and one.status == RUNNING]
+        return [operation for operation in self.all() if operation.kind == "token" and operation.status == RUNNING]
 
     def is_from_previous_run(self, id: str) -> bool:
         """Return whether an operation ID was issued by an earlier run of this member's daemon."""
@@ -421,9 +426,9 @@ def lost_operation(id: str, message: str) -> dict[str, Any]:
 
     A 404 would leave the client waiting for a final event that never comes.
     """
-    gone = Operation(id, "task", "", None, None, None, False, "", None, lambda operation: None)
-    gone.status, gone.err = FAILURE, message
-    return gone.render()
+    placeholder = Operation(id, "task", "", None, None, None, False, "", None, lambda operation: None)
+    placeholder.status, placeholder.err = FAILURE, message
+    return placeholder.render()
 
 
 def _checksum(noise: int, more: int, member: int, incarnation: int) -> int:

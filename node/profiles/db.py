@@ -90,9 +90,9 @@ def _check_root_disks(tx: Tx, id: str) -> None:
 def containers_using(view: View, id: str) -> list[tuple[str, Container]]:
     """Return (ID, record) for each container that uses a profile, sorted by name."""
     users = (user.partition(":") for user in view.users(PROFILES.reference(id)))
-    found = [(id, view.get(CONTAINERS, id)) for kind, _, id in users if kind == "container"]
-    there = [(id, container) for id, container in found if container is not None]
-    return sorted(there, key=lambda one: one[1].name)
+    containers = [(id, view.get(CONTAINERS, id)) for kind, _, id in users if kind == "container"]
+    existing = [(id, container) for id, container in containers if container is not None]
+    return sorted(existing, key=lambda pair: pair[1].name)
 
 
 def _with_content(profile: Profile, config: Mapping[str, str], devices: Devices) -> Profile:

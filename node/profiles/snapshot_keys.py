@@ -43,7 +43,8 @@ def _expressions(schedule: str, seed: str) -> list[str]:
     hour, minute = divmod(zlib.crc32(seed.encode()) % (24 * 60), 60)
     timed = (entry for entry in _entries(schedule) if entry not in (_STARTUP, _NEVER))
     return [
-        _ALIASES[one].format(minute=minute, hour=hour) if one in _ALIASES else one.replace("?", "*") for one in timed
+        _ALIASES[item].format(minute=minute, hour=hour) if item in _ALIASES else item.replace("?", "*")
+        for item in timed
     ]
 
 
@@ -74,7 +75,7 @@ def max_per_hour(schedule: str) -> int:
         check_schedule(schedule)
     except ValueError:
         return 0
-    return len({minute for one in _expressions(schedule, "") for minute in CronSim(one, datetime.now(UTC)).minutes})
+    return len({minute for item in _expressions(schedule, "") for minute in CronSim(item, datetime.now(UTC)).minutes})
 
 
 @lru_cache(maxsize=16384)
@@ -88,7 +89,7 @@ def next_due(schedule: str, seed: str, after: float) -> float:
     for expression in _expressions(schedule, seed):
         # In the hour that repeats when daylight saving time ends, cronsim can yield a time that has passed.
         times = (moment.timestamp() for moment in CronSim(expression, start))
-        due = min(due, next((one for one in times if one > after), due))
+        due = min(due, next((item for item in times if item > after), due))
     return due
 
 
@@ -133,6 +134,8 @@ def snapshot_name(pattern: str, created_at: datetime, existing: Collection[str])
         return name
     prefix, _, suffix = (name if "%d" in name else f"{name}-%d").partition("%d")
     numbers = (
-        one[len(prefix) : len(one) - len(suffix)] for one in existing if one.startswith(prefix) and one.endswith(suffix)
+        item[len(prefix) : len(item) - len(suffix)]
+        for item in existing
+        if item.startswith(prefix) and item.endswith(suffix)
     )
     return f"{prefix}{max((int(number) + 1 for number in numbers if number.isdecimal()), default=0)}{suffix}"

@@ -75,7 +75,7 @@ class Configuration:
                 setting_db.advertised_address(after)
             await self._listener.listen(setting_db.listen_addresses(after))
         try:
-            debug, old = (with_port(one.get(DEBUG_ADDRESS, "")) for one in (after, before))
+            debug, old = (with_port(side.get(DEBUG_ADDRESS, "")) for side in (after, before))
             if debug and debug != old:
                 await trio.to_thread.run_sync(_check_bindable, debug, old.rpartition(":")[2])
             yield

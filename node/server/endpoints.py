@@ -94,8 +94,8 @@ class Endpoints:
 
         Skipped while this server is joining, because its settings are not in the new database yet.
         """
-        found = member_db.find_member(self._node.store.view(), self._node.member)
-        if key not in ADDRESS_KEYS or found is None or found.phase == "joining":
+        member = member_db.find_member(self._node.store.view(), self._node.member)
+        if key not in ADDRESS_KEYS or member is None or member.phase == "joining":
             return
         async with self._node.locks.hold("configuration", "listen"):
             await self._listen()
@@ -178,10 +178,10 @@ class Endpoints:
             OSError: The key files cannot be written.
         """
         node = self._node
-        found = member_db.find_member(node.store.view(), node.member)
-        if found is None or not found.next_fingerprint:
+        member = member_db.find_member(node.store.view(), node.member)
+        if member is None or not member.next_fingerprint:
             return
-        if (pair := keypair.load(node.directory, "server")) and pair.fingerprint == found.next_fingerprint:
+        if (pair := keypair.load(node.directory, "server")) and pair.fingerprint == member.next_fingerprint:
             self._use(pair)
 
     def _use(self, own: KeyPair) -> None:
@@ -201,12 +201,13 @@ class Endpoints:
             try:
                 await self.replace_member_keypair(keypair.generate(), f"member:{node.member}", "rotate member key")
             except NodeError as error:
-                logger.warning("this member's own key is still the cluster's", why=str(error))
+                logger.warning("this member's own key is still the cluster's", reason=str(error))
                 with trio.move_on_after(_RETRY_INTERVAL):  # Retry early if the offline member is removed.
                     await raft.wait_until(partial(self._members_changed, before))
             except OSError as error:  # The key may be half installed and must stay announced, so do not retry.
                 logger.warning(
-                    "this member's own key is still the cluster's", why=f"{error}. Fix the problem and restart lxd-node"
+                    "this member's own key is still the cluster's",
+                    reason=f"{error}. Fix the problem and restart lxd-node",
                 )
                 return
 
@@ -229,8 +230,8 @@ class Endpoints:
 
         They can differ after a failed key rotation.
         """
-        found = member_db.find_member(self._node.store.view(), self._node.member)
-        return {self._node.client_keypair.fingerprint, found.fingerprint if found else ""}
+        member = member_db.find_member(self._node.store.view(), self._node.member)
+        return {self._node.client_keypair.fingerprint, member.fingerprint if member else ""}
 
     def _member_ids(self) -> list[int]:
         return [member.number for member in member_db.members(self._node.store.view())]
@@ -271,11 +272,11 @@ class Endpoints:
         await self._node.store.transact(rule, requestor=requestor, request=request)
 
     def _check_all_online(self, view: View) -> None:
-        there = {*self._node.members.reachable(), self._node.member}
-        away = [member.name for member in member_db.members(view) if member.number not in there]
-        if away:
+        reachable = {*self._node.members.reachable(), self._node.member}
+        unreachable = [member.name for member in member_db.members(view) if member.number not in reachable]
+        if unreachable:
             raise Unavailable(
-                f"Nothing was changed: {', '.join(away)} must know the new key before it is used. Start these "
+                f"Nothing was changed: {', '.join(unreachable)} must know the new key before it is used. Start these "
                 "members, or remove them"
             )
         older = [member.name for member in member_db.members(view) if not member.presents_own_key]

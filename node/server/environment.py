@@ -80,7 +80,7 @@ def addresses_of(address: str) -> list[str]:
     if host not in ("", "0.0.0.0", "::"):
         return [address]
     families = (4,) if host == "0.0.0.0" else (4, 6)
-    return [_joined(found, port) for found in global_addresses() if found.version in families]
+    return [_joined(address, port) for address in global_addresses() if address.version in families]
 
 
 def _joined(address: ipaddress.IPv4Address | ipaddress.IPv6Address, port: str) -> str:
@@ -89,11 +89,11 @@ def _joined(address: ipaddress.IPv4Address | ipaddress.IPv6Address, port: str) -
 
 def global_addresses() -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
     """Return this host's unicast IP addresses, excluding loopback and link-local ones."""
-    found = []
+    addresses = []
     for entries in psutil.net_if_addrs().values():
         for entry in entries:
             if entry.family in (socket.AF_INET, socket.AF_INET6):
                 address = ipaddress.ip_address(entry.address.partition("%")[0])
                 if not (address.is_loopback or address.is_link_local or address.is_multicast):
-                    found.append(address)
-    return found
+                    addresses.append(address)
+    return addresses

@@ -20,8 +20,8 @@ def identity_server(setting: Callable[[str], str | None]) -> str:
 
 def secret(view: View) -> tuple[str, int]:
     """Return the key that signs logins and its revision, or ("", 0) if none has been generated yet."""
-    found = view.get(SETTINGS, LOGIN_SECRET, SECRET_GROUP)
-    return (found.value if found else "", view.revision(SETTINGS, LOGIN_SECRET, SECRET_GROUP))
+    setting = view.get(SETTINGS, LOGIN_SECRET, SECRET_GROUP)
+    return (setting.value if setting else "", view.revision(SETTINGS, LOGIN_SECRET, SECRET_GROUP))
 
 
 def ensure_secret(tx: Tx) -> str:

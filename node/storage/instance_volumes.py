@@ -7,7 +7,7 @@ from pathlib import Path
 
 from lxdnode.drivers.images.unpack import unpack
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage.base import POOLS as POOLS_FOLDER
+from lxdnode.drivers.storage.base import POOLS as POOLS_DIRECTORY
 from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images.images import Images
@@ -70,8 +70,10 @@ class ImageVolumes:
 
     def _fingerprints(self) -> Iterable[str]:
         view = self._node.store.view()
-        found = (volume for pool_id, _pool in view.all(POOLS) for _id, volume in volumes_db.all_volumes(view, pool_id))
-        return {volume.name for volume in found if volume.kind == "image"}
+        volumes = (
+            volume for pool_id, _pool in view.all(POOLS) for _id, volume in volumes_db.all_volumes(view, pool_id)
+        )
+        return {volume.name for volume in volumes if volume.kind == "image"}
 
     async def reconcile(self, fingerprint: str) -> None:
         """Delete this member's volumes of an image, if the image has been deleted."""
@@ -147,17 +149,17 @@ class Storage(Pools):
 
         A missing record is never a reason to delete data.
         """
-        found: list[tuple[str, Volume]] = []
+        orphans: list[tuple[str, Volume]] = []
         for pool_id, pool in _live_pools(view):
             if pool.member_state(self._node.member).state != "created":
                 continue
-            there = await self.driver_of(pool).list_local_volumes()
+            existing = await self.driver_of(pool).list_local_volumes()
             # Also count volumes that were created during the scan.
-            mine = self._recorded_volumes(view, pool_id, pool) | self._recorded_volumes(
+            recorded = self._recorded_volumes(view, pool_id, pool) | self._recorded_volumes(
                 self._node.store.view(), pool_id, pool
             )
-            found += [(pool.name, volume) for volume in there if volume not in mine]
-        return found
+            orphans += [(pool.name, volume) for volume in existing if volume not in recorded]
+        return orphans
 
     async def check_no_orphans(self, pool: str) -> None:
         """Check that a pool has no orphaned volumes before it is deleted.
@@ -168,44 +170,46 @@ class Storage(Pools):
         Raises:
             Invalid: A member has volumes in the pool with no database record.
         """
-        view, me = self._node.store.view(), self._node.member
+        view, local_member = self._node.store.view(), self._node.member
         if view.find(KIND, pool) is None or self.shared.is_shared(pool):
             return
-        for number in sorted(self._node.members.reachable() | {me}):
-            paths = await self.orphan_paths(view) if number == me else await self._orphan_paths_of(number)
-            if found := [path for path in paths if f"/{POOLS_FOLDER}/{pool}/" in path]:
+        for number in sorted(self._node.members.reachable() | {local_member}):
+            paths = await self.orphan_paths(view) if number == local_member else await self._orphan_paths_of(number)
+            if pool_paths := [path for path in paths if f"/{POOLS_DIRECTORY}/{pool}/" in path]:
                 raise Invalid(
                     f'storage pool "{pool}" has volumes with no database record on {name_of(view, number)}: '
-                    f'{", ".join(found)}. Run "lxd-node adopt" or "lxd-node forget" there'
+                    f'{", ".join(pool_paths)}. Run "lxd-node adopt" or "lxd-node forget" there'
                 )
 
     async def _orphan_paths_of(self, number: int) -> list[str]:
         with suppress(NodeError):
-            answer = await self._node.peers.query(number, "/internal/cluster/status")
-            return list(answer.metadata()["unknown"])
+            response = await self._node.peers.query(number, "/internal/cluster/status")
+            return list(response.metadata()["unknown"])
         return []
 
     async def all_orphans(self, view: View) -> list[tuple[str, Volume]]:
         """Return the orphaned volumes on this host, plus those in shared pools that are not active on any member."""
-        found = await self.local_orphans(view)
+        orphans = await self.local_orphans(view)
         for pool_id, pool in _live_pools(view):
             known = self._recorded_volumes(view, pool_id, pool) | {
-                volume for name, volume in found if name == pool.name
+                volume for name, volume in orphans if name == pool.name
             }
-            found += [(pool.name, volume) for volume in await self.shared.volumes(pool) if volume not in known]
-        return found
+            orphans += [(pool.name, volume) for volume in await self.shared.volumes(pool) if volume not in known]
+        return orphans
 
     def _recorded_volumes(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
         """Return this member's volumes in a pool that have database records.
 
         For a shared pool, the volumes of all members are returned.
         """
-        is_shared, me = self.shared.is_shared(pool.name), self._node.member
+        is_shared, local_member = self.shared.is_shared(pool.name), self._node.member
         known = {
-            to_driver_volume(one) for one in volumes_db.root_volumes(view, pool.name) if is_shared or one.member == me
+            to_driver_volume(volume)
+            for volume in volumes_db.root_volumes(view, pool.name)
+            if is_shared or volume.member == local_member
         }
         for id, volume in view.all(VOLUMES, pool_id):
-            if is_shared or volume.member == me:
+            if is_shared or volume.member == local_member:
                 known.update(volumes_db.with_snapshots(view, id, volume))
         return known
 
@@ -215,8 +219,8 @@ class Storage(Pools):
 
     def unmounted(self, view: View) -> list[str]:
         """Return a description of each pool on this member that is not mounted and so cannot be scanned."""
-        mine = (pool for _id, pool in view.all(POOLS) if pool.member_state(self._node.member).state == "created")
-        return [f"storage pool {pool.name}, not mounted" for pool in mine if not self.driver_of(pool).is_mounted]
+        local_pools = (pool for _id, pool in view.all(POOLS) if pool.member_state(self._node.member).state == "created")
+        return [f"storage pool {pool.name}, not mounted" for pool in local_pools if not self.driver_of(pool).is_mounted]
 
     # Container root volumes. `size` is the future quota, which some drivers need at creation.
 
@@ -252,7 +256,7 @@ class Storage(Pools):
             freeze: Freezes the source container if it is running.
         """
         sources, targets = container_volumes(source.name, snapshots), container_volumes(name, snapshots, size)
-        await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), still=freeze)
+        await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), freezer=freeze)
         self._link_all(pool, name)
 
     async def fill_container(
@@ -316,13 +320,15 @@ class Storage(Pools):
         self.unlink(name)
         self.link(new, driver.path(Volume(Kind.CONTAINER, new)))
 
-    async def recover_rename(self, pool: str, wrong: str, right: str, snapshots: Iterable[str]) -> None:
+    async def recover_rename(self, pool: str, stale_name: str, right: str, snapshots: Iterable[str]) -> None:
         """Complete or revert an interrupted rename, so that a container's volumes have the name `right`."""
-        await recover_volume_rename(self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, wrong))
-        self.unlink(wrong)
+        await recover_volume_rename(
+            self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, stale_name)
+        )
+        self.unlink(stale_name)
         self.link(right, self.container_path(pool, right))
         for snapshot in snapshots:
-            await self.snapshots.recover_rename(pool, (wrong, snapshot), (right, snapshot))
+            await self.snapshots.recover_rename(pool, (stale_name, snapshot), (right, snapshot))
 
     async def usage(self, container: Container) -> int | None:
         """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""

@@ -52,8 +52,8 @@ class MoveCache:
 
         The previous cached parent is replaced only if the block succeeds.
         """
-        async with send_parents.renewing(SendParent(self._pools.driver(pool), container, move), last) as place:
-            yield place
+        async with send_parents.renewing(SendParent(self._pools.driver(pool), container, move), last) as area:
+            yield area
         self._changed.set()
 
     def reconcilers(self) -> list[Reconciler]:
@@ -82,14 +82,14 @@ class MoveCache:
                 await self._changed.wait()
 
     async def _remove_expired(self) -> None:
-        found = [
+        parents = [
             base
             for pool in self._pools.mounted_drivers()
             if pool.capabilities.subvolumes
             for base in send_parents.list_all(pool)
         ]
-        self._containers = {base.container for base in found}
-        for base in found:
+        self._containers = {base.container for base in parents}
+        for base in parents:
             async with self._pools.mount_lock(base.pool.pool):
                 if base.path.exists() and not await self._should_keep(base):
                     await base.remove()

@@ -33,7 +33,7 @@ def register(tx: Tx, pool: tuple[str, Pool], id: str, volume: Volume, conflict_m
         kind = name_index(pool_id, msgspec.structs.replace(volume, member=member))
         if tx.find(kind, volume.name) is not None:
             raise AlreadyExists(conflict_message)
-        other = tx.get(VOLUMES, found, pool_id) if (found := tx.find(kind, alike)) and found != id else None
+        other = tx.get(VOLUMES, existing, pool_id) if (existing := tx.find(kind, alike)) and existing != id else None
         if other and other.prefix + alike == volume.prefix + volume.name:
             raise NodeError(
                 f'Volume "{volume.name}" would use the same path as existing volume "{alike}". Choose another name'
@@ -62,7 +62,10 @@ def release(tx: Tx, pool_id: str, id: str) -> None:
 
 def is_reserved(view: View, name: str) -> bool:
     """Return whether an on-host volume name, with or without its prefix, is reserved for a rename."""
-    return any(name in (one.id, PREFIX + one.id) for _id, one in view.all(NAMES, names_group(_RESERVED_NAME_BY_ID)))
+    return any(
+        name in (reservation.id, PREFIX + reservation.id)
+        for _id, reservation in view.all(NAMES, names_group(_RESERVED_NAME_BY_ID))
+    )
 
 
 def volumes_with_reservations(view: View) -> set[str]:

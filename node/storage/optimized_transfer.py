@@ -107,16 +107,18 @@ class OptimizedTransfer:
         def can_be_listed(layout: Layout) -> bool:
             listed = _subvolume_list(snapshots, layout)
             # The list is sent as text, but file names are bytes.
-            return all(one.path.isprintable() for one in listed) and fits(listed)
+            return all(candidate.path.isprintable() for candidate in listed) and fits(listed)
 
-        async with staging.staging_area(self._pools.driver(pool)) as place:
-            paths = await place.copy(container_volumes(name, snapshots), freeze)
+        async with staging.staging_area(self._pools.driver(pool)) as area:
+            paths = await area.copy(container_volumes(name, snapshots), freeze)
             for path in paths if description else ():
                 await quotas.limit(path, 0)  # A copy inherits the quota of its source, which may be full.
                 await _write_backup_yaml(path, description)
-            layout = await place.split(paths, can_be_listed)
-            found = await trio.to_thread.run_sync(staging.prepare_for_send, paths, (), layout)
-            yield [(one, *pair) for one, pair in zip(_subvolume_list(snapshots, layout), found, strict=True)]
+            layout = await area.split(paths, can_be_listed)
+            copies = await trio.to_thread.run_sync(staging.prepare_for_send, paths, (), layout)
+            yield [
+                (subvolume, *pair) for subvolume, pair in zip(_subvolume_list(snapshots, layout), copies, strict=True)
+            ]
 
     @asynccontextmanager
     async def saving(
@@ -133,8 +135,8 @@ class OptimizedTransfer:
                     await _write_backup_yaml(path, description)
                 yield partial(_save_zfs, driver, copies, _subvolume_list(snapshots))
         else:
-            async with self.readonly_copies(pool, name, snapshots, _fits_in_tarball, freeze, description) as found:
-                yield partial(_save, found)
+            async with self.readonly_copies(pool, name, snapshots, _fits_in_tarball, freeze, description) as prepared:
+                yield partial(_save, prepared)
 
     async def send(self, transfer: TransferSpec) -> AsyncGenerator[bytes, None]:
         """Yield the send streams of a container and its snapshots, for another member."""
@@ -185,21 +187,21 @@ class OptimizedTransfer:
         """
         driver, volumes = self._pools.driver(pool), _by_snapshot(name, snapshots, size)
         if backend == Zfs.name:
-            await _unpack_zfs(driver, tarball, {archive.stream_path(one): volume for one, volume in volumes.items()})
+            await _unpack_zfs(driver, tarball, {archive.stream_path(vol): volume for vol, volume in volumes.items()})
             return
         listed = [*_subvolume_list(snapshots), *inner]
         _check_subvolume_paths(listed)
         order = {snapshot: number for number, snapshot in enumerate(volumes)}
-        listed.sort(key=lambda one: order[one.snapshot])
+        listed.sort(key=lambda item: order[item.snapshot])
         if len(set(_tar_member_names(listed))) < len(
             listed
         ):  # Otherwise one small stream could be received thousands of times.
             raise DriverError("The backup lists the same send stream twice")
         # One import at a time: the kernel finds the parent of an incremental stream by UUID, and could pick another
         # import's.
-        async with self._node.locks.hold(f"streams:{pool}", "import"), self._staging_area(driver, tarball) as place:
-            received = await streams.unpack(tarball, _tar_member_names(listed), place.path)
-            await _make_volumes(place, list(zip(listed, received, strict=True)), driver, volumes, {})
+        async with self._node.locks.hold(f"streams:{pool}", "import"), self._staging_area(driver, tarball) as area:
+            received = await streams.unpack(tarball, _tar_member_names(listed), area.path)
+            await _make_volumes(area, list(zip(listed, received, strict=True)), driver, volumes, {})
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str
@@ -211,10 +213,10 @@ class OptimizedTransfer:
         Args:
             checkpoint_validators: Checkpoint validators by snapshot name. Checkpoints without a validator are deleted.
         """
-        driver, snapshots = self._pools.driver(pool), [one.name for one in sink.header.snapshots]
-        async with self._serialize_copies(pool, sink.header.snapshots), staging.staging_area(driver) as place:
-            received = await _receive(sink, name, place.path)
-            await _make_volumes(place, received, driver, _by_snapshot(name, snapshots, size), checkpoint_validators)
+        driver, snapshots = self._pools.driver(pool), [snapshot.name for snapshot in sink.header.snapshots]
+        async with self._serialize_copies(pool, sink.header.snapshots), staging.staging_area(driver) as area:
+            received = await _receive(sink, name, area.path)
+            await _make_volumes(area, received, driver, _by_snapshot(name, snapshots, size), checkpoint_validators)
 
     def _serialize_copies(self, pool: str, snapshots: Sequence[Snapshot]) -> AbstractAsyncContextManager[None]:
         """Return a lock that serializes incoming btrfs migrations of the same container.
@@ -222,23 +224,23 @@ class OptimizedTransfer:
         LXD sends a snapshot with the same UUID each time, so the kernel could pick the parent from the other copy.
         Unrelated copies do not wait, because a remote server can take arbitrarily long.
         """
-        same = [(one.name, one.created_at) for one in snapshots]
+        same = [(snapshot.name, snapshot.created_at) for snapshot in snapshots]
         return self._node.locks.hold(f"streams:{pool}:{same}", "copy") if same else nullcontext()
 
     @asynccontextmanager
     async def _staging_area(self, driver: Driver, tarball: Path) -> AsyncIterator[StagingArea]:
         """Yield a btrfs staging area in which to receive the streams of a backup."""
         if driver.capabilities.subvolumes:
-            async with staging.staging_area(driver) as place:
-                yield place
+            async with staging.staging_area(driver) as area:
+                yield area
             return
         own = self._directory / str(uuid.uuid4())
         size = max((await trio.Path(tarball).stat()).st_size * _STAGING_SIZE_FACTOR, _MIN_STAGING_SIZE)
         try:
             holder = _open(own, str(size))
             await holder.create()
-            async with staging.staging_area(holder) as place:
-                yield place
+            async with staging.staging_area(holder) as area:
+                yield area
         finally:
             with trio.CancelScope(shield=True):
                 await _remove(own)
@@ -275,22 +277,22 @@ def _subvolume_list(snapshots: Sequence[str], layout: Layout = ()) -> list[Subvo
     listed = []
     for snapshot, inner in zip_longest([*snapshots, ""], layout):
         listed.append(Subvolume("/", snapshot, readonly=bool(snapshot)))
-        listed += [Subvolume(one.path, snapshot, one.readonly) for one in inner or ()]
+        listed += [Subvolume(subvolume.path, snapshot, subvolume.readonly) for subvolume in inner or ()]
     return listed
 
 
 def _check_subvolume_paths(listed: Sequence[Subvolume]) -> None:
     """Raise DriverError if an untrusted subvolume list has an invalid path or refers to an unknown volume."""
-    volumes = {one.snapshot for one in listed if one.path == "/"}
-    for one in listed:
-        if one.path != "/" and not (one.snapshot in volumes and nesting.is_valid_path(one.path)):
+    volumes = {candidate.snapshot for candidate in listed if candidate.path == "/"}
+    for candidate in listed:
+        if candidate.path != "/" and not (candidate.snapshot in volumes and nesting.is_valid_path(candidate.path)):
             raise DriverError(
-                f"Invalid subvolume path {one.path[:100]!r}: it is not inside the container or one of its snapshots"
+                f"Invalid subvolume path {candidate.path[:100]!r}: it is outside the container and its snapshots"
             )
 
 
 def _tar_member_names(listed: Sequence[Subvolume]) -> list[str]:
-    return [archive.stream_path(one.snapshot, one.path) for one in listed]
+    return [archive.stream_path(candidate.snapshot, candidate.path) for candidate in listed]
 
 
 def _fits_in_tarball(listed: list[Subvolume]) -> bool:
@@ -304,9 +306,9 @@ def _fits_in_tarball(listed: list[Subvolume]) -> bool:
 
 
 async def _save(sealed: Sequence[SendableSubvolume], stage: Path) -> list[Subvolume]:
-    for one, path, base in sealed:
-        await streams.save(path, base, stage / archive.stream_path(one.snapshot, one.path))
-    return [one for one, _path, _base in sealed]
+    for item, path, base in sealed:
+        await streams.save(path, base, stage / archive.stream_path(item.snapshot, item.path))
+    return [item for item, _path, _base in sealed]
 
 
 async def _save_zfs(driver: Zfs, copies: Sequence[Volume], listed: list[Subvolume], stage: Path) -> list[Subvolume]:
@@ -335,14 +337,14 @@ async def _remove(directory: Path) -> None:
     await fsutil.remove(directory)
 
 
-async def _receive(sink: Sink, name: str, place: Path) -> list[tuple[Subvolume, Path]]:
-    """Receive all send streams of a container into `place`, and return each subvolume with its path."""
+async def _receive(sink: Sink, name: str, location: Path) -> list[tuple[Subvolume, Path]]:
+    """Receive all send streams of a container into `location`, and return each subvolume with its path."""
     sent = await sink.subvolumes()
     _check_subvolume_paths(sent)
-    names = [f"{name}/{one.snapshot}".rstrip("/") for one in sent]
+    names = [f"{name}/{item.snapshot}".rstrip("/") for item in sent]
     for number, label in enumerate(names):
-        await sink.receive_stream(label, partial(streams.receive_one, staging=place, directory=str(number)))
-    return list(zip(sent, await streams.find(place, names), strict=True))
+        await sink.receive_stream(label, partial(streams.receive_one, staging=location, directory=str(number)))
+    return list(zip(sent, await streams.find(location, names), strict=True))
 
 
 async def _remove_backup_yaml(volume: Path) -> None:
@@ -351,7 +353,7 @@ async def _remove_backup_yaml(volume: Path) -> None:
 
 
 async def _make_volumes(
-    place: StagingArea,
+    area: StagingArea,
     received: Sequence[tuple[Subvolume, Path]],
     driver: Driver,
     volumes: Mapping[str, Volume],
@@ -363,12 +365,12 @@ async def _make_volumes(
     not that many.
     """
     parts: dict[str, dict[NestedSubvolume, Path]] = {snapshot: {} for snapshot in volumes}
-    roots = {one.snapshot: path for one, path in received if one.path == "/"}
-    for one, path in received:
-        if one.path != "/":
-            parts[one.snapshot][NestedSubvolume(one.path, one.readonly)] = place.path / path
+    roots = {subvolume.snapshot: path for subvolume, path in received if subvolume.path == "/"}
+    for subvolume, path in received:
+        if subvolume.path != "/":
+            parts[subvolume.snapshot][NestedSubvolume(subvolume.path, subvolume.readonly)] = area.path / path
     for snapshot, volume in volumes.items():
-        await trio.to_thread.run_sync(nesting.insert_nested, place.path / roots[snapshot], parts[snapshot])
-        await driver.copy_volume(place.volume(roots[snapshot]), volume, origin=place.pool)
+        await trio.to_thread.run_sync(nesting.insert_nested, area.path / roots[snapshot], parts[snapshot])
+        await driver.copy_volume(area.volume(roots[snapshot]), volume, origin=area.pool)
         async with driver.mounted(volume) as files:
             await populate_volume(files, _remove_backup_yaml, checkpoint_validators.get(snapshot))

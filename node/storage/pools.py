@@ -70,11 +70,11 @@ class Pools(ResourceReconciler[Pool]):
                 logger.warning(
                     "deleting storage pool without checking for orphaned volumes", pool=record.name, error=str(error)
                 )
-        if found := [str(volume) for volume in await pool.list_local_volumes()]:
+        if orphans := [str(volume) for volume in await pool.list_local_volumes()]:
             logger.warning(
-                "keeping storage pool data on disk: it has orphaned volumes", pool=record.name, volumes=found
+                "keeping storage pool data on disk: it has orphaned volumes", pool=record.name, volumes=orphans
             )
-        return bool(found)
+        return bool(orphans)
 
     def mount_lock(self, name: str) -> AbstractAsyncContextManager[None]:
         """Prevent a pool from being mounted or unmounted during the block.
@@ -101,8 +101,10 @@ class Pools(ResourceReconciler[Pool]):
 
     def mounted_drivers(self) -> list[Driver]:
         """Return the drivers of the pools that are created and mounted on this member."""
-        mine = (pool for _id, pool in self._node.store.view().all(POOLS))
-        drivers = [self.driver_of(pool) for pool in mine if pool.member_state(self._node.member).state == "created"]
+        local_pools = (pool for _id, pool in self._node.store.view().all(POOLS))
+        drivers = [
+            self.driver_of(pool) for pool in local_pools if pool.member_state(self._node.member).state == "created"
+        ]
         return [driver for driver in drivers if driver.is_mounted]
 
     def driver_of(self, record: Pool) -> Driver:
@@ -114,8 +116,8 @@ class Pools(ResourceReconciler[Pool]):
 
     def driver_versions(self, view: View | None = None) -> Iterable[tuple[str, str]]:
         """Return (driver name, version) for every pool, for the `environment` object of `GET /1.0`."""
-        found = (view or self._node.store.view()).all(POOLS)
-        return [(pool.driver, find(pool.driver).version) for _id, pool in found]
+        pools = (view or self._node.store.view()).all(POOLS)
+        return [(pool.driver, find(pool.driver).version) for _id, pool in pools]
 
     def link(self, name: str, path: Path) -> None:
         """Point the symlink `containers/NAME` in the state directory at a container's volume, as in LXD's layout."""
@@ -134,17 +136,17 @@ class Pools(ResourceReconciler[Pool]):
         (self._node.directory / CONTAINERS / name).unlink(missing_ok=True)
 
 
-async def recover_volume_rename(driver: Driver, right: HostVolume, wrong: HostVolume) -> None:
+async def recover_volume_rename(driver: Driver, right: HostVolume, stale: HostVolume) -> None:
     """Complete or revert an interrupted volume rename.
 
     Does nothing if both names exist: the other one is then a different volume.
 
     Args:
         right: The volume under the name it should have.
-        wrong: The volume under the name it may still have.
+        stale: The volume under the name it may still have.
     """
-    if not await driver.has_volume(right) and await driver.has_volume(wrong):
-        await driver.rename_volume(wrong, right.name)
+    if not await driver.has_volume(right) and await driver.has_volume(stale):
+        await driver.rename_volume(stale, right.name)
 
 
 async def apply_size(driver: Driver, volume: Volume) -> None:

@@ -47,27 +47,29 @@ def define(tx: Tx, pool: Pool, member: int) -> None:
     definition_db.define(NOUN, tx, msgspec.structs.replace(pool, config={}), member, pool.config)
 
 
-def begin(tx: Tx, pool: Pool, me: int) -> str:
+def begin(tx: Tx, pool: Pool, local_member: int) -> str:
     """Begin creating a pool on all members, and return its ID."""
     check(pool)
     try:
-        return definition_db.begin(NOUN, tx, pool, me)
+        return definition_db.begin(NOUN, tx, pool, local_member)
     except (Invalid, AlreadyExists) as error:
         # LXD returns status 500 for a pool name that is already in use.
         raise NodeError(str(error)) from None
 
 
-def visible_config(view: View, pool: Pool, me: int, target: int | None) -> dict[str, str]:
+def visible_config(view: View, pool: Pool, local_member: int, target: int | None) -> dict[str, str]:
     """Return a pool's configuration as shown to clients.
 
     Member-specific keys are included only if `target` is given or the server is not clustered.
     """
     if target is not None:
         return pool.config_for(target)
-    return dict(pool.config) if is_clustered(view) else pool.config_for(me)
+    return dict(pool.config) if is_clustered(view) else pool.config_for(local_member)
 
 
-def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: int, target: int | None = None) -> bool:
+def replace(
+    tx: Tx, id: str, description: str, config: Mapping[str, str], local_member: int, target: int | None = None
+) -> bool:
     """Replace a pool's description and configuration, and return whether members must apply the change.
 
     `config` has the form that `visible_config` returns.
@@ -79,8 +81,8 @@ def replace(tx: Tx, id: str, description: str, config: Mapping[str, str], me: in
     pool = tx.get(POOLS, id)
     if pool is None:
         raise NodeError("The storage pool was deleted during the update")
-    old, new = visible_config(tx, pool, me, target), without_empty(config)
-    member = target if is_clustered(tx) else me
+    old, new = visible_config(tx, pool, local_member, target), without_empty(config)
+    member = target if is_clustered(tx) else local_member
     member_config = NOUN.keys.member_keys(new)
     shared = {key: value for key, value in new.items() if key not in member_config}
     if member is None and (given := NOUN.keys.member_keys(config)):
@@ -104,8 +106,8 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
     if fixed := keys.immutable_pool_keys(pool.driver, changed):
         raise NodeError(f'The [{" ".join(fixed)}] properties cannot be changed for "{pool.driver}" storage pools')
     if "lvm.thinpool_name" in changed and is_false(old.get("lvm.use_thinpool")):
-        words = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'
-        raise NodeError(f'The LVM storage pool "{pool.name}" {words}')
+        message = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'
+        raise NodeError(f'The LVM storage pool "{pool.name}" {message}')
     if "size" in changed:
         if not old.get("source", "").endswith(f"/{FILES}/{pool.name}.img"):
             raise Invalid(

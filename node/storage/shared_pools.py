@@ -53,11 +53,11 @@ class SharedPools:
         if not find(pool.driver).is_shared:
             yield pool
             return
-        view, me = self._node.store.view(), self._node.member
+        view, local_member = self._node.store.view(), self._node.member
         defined = view.get(POOLS, view.find(KIND, pool.name) or "")
-        own = defined.member_state(me).config if defined else {}
+        own = defined.member_state(local_member).config if defined else {}
         driver = find(pool.driver)(self._node.directory, pool.name, own | pool.config)
-        self._node.store.dry_run(lambda tx: pools_db.begin(tx, pool, me))
+        self._node.store.dry_run(lambda tx: pools_db.begin(tx, pool, local_member))
         async with Rollback() as undo:
             config = await driver.create()
             undo.add(f"delete the backing store of pool {pool.name}", self._delete_if_unused, pool, config)
@@ -116,8 +116,8 @@ class SharedPools:
             if disk.get("type") == "disk" and disk.get("source") and disk.get("pool") and self.is_shared(disk["pool"]):
                 view = self._node.store.view()
                 pool_id, _pool = view.get_by_name(POOLS, disk["pool"])
-                found = volumes_db.ids_by_member(view, pool_id, disk["source"].removeprefix("custom/"))
-                for owner, id in found.items():
+                by_member = volumes_db.ids_by_member(view, pool_id, disk["source"].removeprefix("custom/"))
+                for owner, id in by_member.items():
                     if owner != self._node.member:
                         await self._acquire(pool_id, owner, id)
                     else:
@@ -136,20 +136,20 @@ class SharedPools:
             view = self._node.store.view()
             _pool, volume = volumes_db.locate_on_member(view, id, self._node.member)
             # The volume goes last: its path marks completion.
-            for one in reversed(volumes_db.with_snapshots(view, id, volume)):
-                await driver.activate(one)
+            for vol in reversed(volumes_db.with_snapshots(view, id, volume)):
+                await driver.activate(vol)
 
     async def _acquire(self, pool_id: str, owner: int, id: str) -> None:
         async with self._node.locks.hold(id, "move"):
             if owner in self._node.members.reachable():
-                answer = await self._node.peers.request(owner, "POST", f"/internal/volumes/{id}/release")
-                answer.metadata()
+                response = await self._node.peers.request(owner, "POST", f"/internal/volumes/{id}/release")
+                response.metadata()
             pool, volume = volumes_db.locate(self._node.store.view(), id)
             driver = self._pools.driver(pool)
             async with Rollback() as undo:
-                for one in volumes_db.with_snapshots(self._node.store.view(), id, volume):
-                    undo.add(f"release {one}", driver.release, one)
-                    await driver.activate(one)
+                for vol in volumes_db.with_snapshots(self._node.store.view(), id, volume):
+                    undo.add(f"release {vol}", driver.release, vol)
+                    await driver.activate(vol)
                 await self._node.store.transact(
                     lambda tx: volumes_db.change_member(tx, pool_id, id, self._node.member),
                     requestor=f"member:{self._node.member}",
@@ -173,9 +173,9 @@ class SharedPools:
             driver = self._pools.driver(pool)
             async with Rollback() as undo:
                 try:
-                    for one in volumes_db.with_snapshots(self._node.store.view(), id, volume):
-                        undo.add(f"mount {one} again", driver.activate, one)
-                        await driver.release(one)
+                    for vol in volumes_db.with_snapshots(self._node.store.view(), id, volume):
+                        undo.add(f"mount {vol} again", driver.activate, vol)
+                        await driver.release(vol)
                 except DriverError as error:
                     raise NodeError(
                         f'Storage volume "{volume.name}" is in use on another member: stop the containers that use it '
@@ -198,8 +198,8 @@ class SharedPools:
 
         The owner recorded in the database is ignored.
         """
-        found = (pool for _id, pool in self._node.store.view().all(POOLS) if find(pool.driver).is_shared)
-        directories = ((pool.name, self._pools.driver_of(pool).path(HostVolume(Kind.CONTAINER, ""))) for pool in found)
+        pools = (pool for _id, pool in self._node.store.view().all(POOLS) if find(pool.driver).is_shared)
+        directories = ((pool.name, self._pools.driver_of(pool).path(HostVolume(Kind.CONTAINER, ""))) for pool in pools)
         return [
             (pool, path.name) for pool, directory in directories if directory.is_dir() for path in directory.iterdir()
         ]
@@ -225,7 +225,10 @@ class SharedPools:
 
 
 def _volumes(name: str, snapshots: Iterable[str]) -> list[HostVolume]:
-    return [HostVolume(Kind.CONTAINER, name), *(HostVolume(Kind.SNAPSHOT, f"{name}/{one}") for one in snapshots)]
+    return [
+        HostVolume(Kind.CONTAINER, name),
+        *(HostVolume(Kind.SNAPSHOT, f"{name}/{snapshot}") for snapshot in snapshots),
+    ]
 
 
 async def _make_ready(driver: Driver, volume: HostVolume, limiter: trio.CapacityLimiter) -> None:

@@ -43,7 +43,7 @@ class SnapshotVolumes:
     async def create(self, pool: str, container: str, name: str, freeze: Freezer | None = None) -> None:
         """Create a snapshot of a container's root volume. `freeze` freezes a running container for the copy."""
         driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, container)
-        await driver.copy_volume(source, _volume(container, name), still=freeze)
+        await driver.copy_volume(source, _volume(container, name), freezer=freeze)
         self.link(pool, container)
 
     async def fill(
@@ -96,10 +96,10 @@ class SnapshotVolumes:
         self.link(pool, old[0])
         self.link(pool, new[0])
 
-    async def recover_rename(self, pool: str, wrong: tuple[str, str], right: tuple[str, str]) -> None:
+    async def recover_rename(self, pool: str, stale_name: tuple[str, str], right: tuple[str, str]) -> None:
         """Complete or revert an interrupted snapshot rename, so that the volume has the name `right`."""
-        await recover_volume_rename(self._pools.driver(pool), _volume(*right), _volume(*wrong))
-        self.link(pool, wrong[0])
+        await recover_volume_rename(self._pools.driver(pool), _volume(*right), _volume(*stale_name))
+        self.link(pool, stale_name[0])
         self.link(pool, right[0])
 
     def link(self, pool: str, container: str) -> None:

@@ -36,8 +36,8 @@ def next_snapshot_name(names: Iterable[str]) -> str:
 
 def list_snapshots(view: View, volume: str) -> dict[str, VolumeSnapshot]:
     """Return a volume's completed snapshots by ID, oldest first."""
-    found = (pair for pair in view.all(VOLUME_SNAPSHOTS, volume) if pair[1].phase == "created")
-    return dict(sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name)))
+    matches = (pair for pair in view.all(VOLUME_SNAPSHOTS, volume) if pair[1].phase == "created")
+    return dict(sorted(matches, key=lambda pair: (pair[1].created_at, pair[1].name)))
 
 
 def find(view: View, volume: str, name: str) -> tuple[str, VolumeSnapshot]:
@@ -55,9 +55,9 @@ def find(view: View, volume: str, name: str) -> tuple[str, VolumeSnapshot]:
 def volume_with_snapshots(view: View, pool_id: str, volume: str) -> Iterator[Volume]:
     """Yield a volume and then its snapshots, as volume records named `VOLUME/SNAPSHOT`, for listings."""
     yield (record := volumes_db.get(view, pool_id, volume))
-    for one in list_snapshots(view, volume).values():
-        name = f"{record.name}/{one.name}"
-        yield msgspec.structs.replace(record, name=name, description=one.description, config=one.config)
+    for snapshot in list_snapshots(view, volume).values():
+        name = f"{record.name}/{snapshot.name}"
+        yield msgspec.structs.replace(record, name=name, description=snapshot.description, config=snapshot.config)
 
 
 def check_name_available(view: View, volume: str, name: str) -> None:

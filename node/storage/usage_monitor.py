@@ -47,11 +47,11 @@ class UsageMonitor:
         self._warnings = {pool.pool: await self._check_pool(pool) for pool in self._pools()}
 
     async def _check_pool(self, pool: Driver) -> dict[str, str]:
-        known, found = self._warnings.get(pool.pool, {}), {}
+        known, current = self._warnings.get(pool.pool, {}), {}
         try:
             gauges = await pool.gauges() + await pool.backing_file_gauges()
             if message := await pool.describe_failure():
-                found["breakdown"] = message
+                current["breakdown"] = message
             else:
                 await pool.reenable_quotas()
         # The pool was just deleted, or Ceph is unreachable. Its users get their own errors.
@@ -60,9 +60,9 @@ class UsageMonitor:
             return known
         for gauge in gauges:
             if gauge.fraction >= (_CLEAR_THRESHOLD if gauge.resource in known else _WARN_THRESHOLD):
-                found[gauge.resource] = gauge.warning(pool.pool)
-        for what in found.keys() - known.keys():
-            logger.warning(found[what], pool=pool.pool)
-        if known and not found:
+                current[gauge.resource] = gauge.warning(pool.pool)
+        for what in current.keys() - known.keys():
+            logger.warning(current[what], pool=pool.pool)
+        if known and not current:
             logger.warning("storage pool has enough free space again", pool=pool.pool)
-        return found
+        return current

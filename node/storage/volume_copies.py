@@ -160,25 +160,27 @@ class VolumeCopies:
         view = self._node.store.view()
         origin = msgspec.structs.replace(volumes_db.locate(view, source.id)[1], config=source.volume(view).config)
         config, driver = origin.config, origin.keys_of(self._pools.driver(target.pool).name)
-        known, asked = keys.known_volume_keys(driver, config), target.volume.config
-        wanted = {key: value for key, value in asked.items() if key in known or config.get(key) != value}
-        whole = without_empty(snapshots_db.with_idmap_keys(keys.copied_volume_keys(driver, config) | wanted, config))
+        known, requested = keys.known_volume_keys(driver, config), target.volume.config
+        wanted = {key: value for key, value in requested.items() if key in known or config.get(key) != value}
+        full_config = without_empty(
+            snapshots_db.with_idmap_keys(keys.copied_volume_keys(driver, config) | wanted, config)
+        )
         if origin.is_mapped and target.volume.prefix:  # Volumes from earlier versions are ID-mapped without the key.
-            whole.setdefault(keys.SHIFTED, "true")
-        volumes_db.check_not_shrunk(origin, whole)
-        volume = msgspec.structs.replace(target.volume, config=whole, content_type=origin.content_type)
+            full_config.setdefault(keys.SHIFTED, "true")
+        volumes_db.check_not_shrunk(origin, full_config)
+        volume = msgspec.structs.replace(target.volume, config=full_config, content_type=origin.content_type)
         return replace(target, volume=volume)
 
     def _content(self, source: CopySource) -> VolumeContent:
         view = self._node.store.view()
-        origin, found = self._pools.driver(volumes_db.locate(view, source.id)[0]), source.snapshots(view)
+        origin, source_volume = self._pools.driver(volumes_db.locate(view, source.id)[0]), source.snapshots(view)
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
-            older = [to_driver_snapshot(id) for id, snapshot in found.items() if snapshot.name in snapshots]
+            older = [to_driver_snapshot(id) for id, snapshot in source_volume.items() if snapshot.name in snapshots]
             with interruptible():
                 await driver.copy_volumes([*older, source.volume(view)], [*snapshots.values(), volume], origin=origin)
 
-        return VolumeContent(list(found.values()), fill)
+        return VolumeContent(list(source_volume.values()), fill)
 
     async def create(
         self, target: CopyTarget, content: VolumeContent, on_confirm: Callable[[Tx], None] = lambda tx: None
@@ -220,11 +222,17 @@ class VolumeCopies:
                 f"Cannot refresh volume '{volume.name}': its content type differs from the source's ({kind}). "
                 "Copy to a new name"
             )
-        there = {mark(snapshot): one for one, snapshot in snapshots_db.list_snapshots(view, id).items()}
+        existing = {
+            mark(snapshot): snapshot_id for snapshot_id, snapshot in snapshots_db.list_snapshots(view, id).items()
+        }
         gained = self._for_target_pool(
-            target, (snapshot for snapshot in content.snapshots if mark(snapshot) not in there)
+            target, (snapshot for snapshot in content.snapshots if mark(snapshot) not in existing)
         )
-        lost = [] if target.volume_only else [there[one] for one in there.keys() - map(mark, content.snapshots)]
+        lost = (
+            []
+            if target.volume_only
+            else [existing[marker] for marker in existing.keys() - map(mark, content.snapshots)]
+        )
         async with Rollback() as undo:
             undo.add("delete the received snapshots", self._snapshots.delete_incomplete, id)
             staged = VolumeSnapshot(name="", config=target.volume.config)
@@ -240,7 +248,10 @@ class VolumeCopies:
     def _for_target_pool(self, target: CopyTarget, snapshots: Iterable[VolumeSnapshot]) -> dict[str, VolumeSnapshot]:
         """Return the snapshots under new IDs, with only the keys that the target pool supports."""
         driver = target.volume.keys_of(self._pools.driver(target.pool).name)
-        kept = (msgspec.structs.replace(one, config=keys.known_volume_keys(driver, one.config)) for one in snapshots)
+        kept = (
+            msgspec.structs.replace(snapshot, config=keys.known_volume_keys(driver, snapshot.config))
+            for snapshot in snapshots
+        )
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
 
 

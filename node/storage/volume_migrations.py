@@ -62,11 +62,12 @@ class VolumeMigrations:
             sent = {f"{volume.name}/{snapshot.name}": to_driver_snapshot(id) for id, snapshot in snapshots.items()}
             sent[volume.name] = source.volume(view)
             items = [
-                VolumeToSend(name, await stack.enter_async_context(driver.mounted(one))) for name, one in sent.items()
+                VolumeToSend(name, await stack.enter_async_context(driver.mounted(snapshot)))
+                for name, snapshot in sent.items()
             ]
-            way = BLOCK if volume.is_block else RSYNC
+            transport = BLOCK if volume.is_block else RSYNC
             header = Header(
-                way, snapshots=tuple(map(_snapshot_message, snapshots.values())), features=EXTENDED_RSYNC_FEATURES
+                transport, snapshots=tuple(map(_snapshot_message, snapshots.values())), features=EXTENDED_RSYNC_FEATURES
             )
             await send(sockets, header, items, report)
 
@@ -91,7 +92,7 @@ class VolumeMigrations:
                 "The source server cannot transfer file deletions (no rsync delete feature): copy the volume "
                 "without its snapshots, to a new name"
             )
-        sizes = {one.name: one.config.get("size", "") for one in snapshots}
+        sizes = {snapshot.name: snapshot.config.get("size", "") for snapshot in snapshots}
         if old is None:
             fill = partial(_fill, sink, target.volume, None, sizes)
             await self._copies.create(target, VolumeContent(snapshots, fill))
@@ -101,7 +102,7 @@ class VolumeMigrations:
             # small.
             fits = 0 < parse_size(target.volume.config.get("size", "")) <= parse_size(volume.config.get("size", ""))
             fill = partial(_fill, sink, target.volume, to_driver_volume(volume), sizes if fits else {})
-            has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 sends no creation times.
+            has_dates = all(snapshot.created_at for snapshot in header.snapshots)  # LXD 5.0 sends no creation times.
             await self._copies.refresh(old, target, VolumeContent(snapshots, fill, has_dates))
 
 
@@ -199,19 +200,23 @@ def _snapshot_records(messages: Sequence[Snapshot], driver: str) -> list[VolumeS
     Raises:
         NodeError: A snapshot has an invalid or duplicate name, or an invalid configuration value.
     """
-    if len({one.name for one in messages}) != len(messages):
+    if len({message.name for message in messages}) != len(messages):
         raise NodeError("The source server sent two snapshots with the same name")
     records, now, created_at = [], time.time(), 0.0
-    for one in messages:
-        snapshots_db.check_name(one.name)
-        config = _validated_config(driver, one.config, f"Snapshot {one.name}")
+    for message in messages:
+        snapshots_db.check_name(message.name)
+        config = _validated_config(driver, message.config, f"Snapshot {message.name}")
         created_at, expires_at = (
-            max(min(one.created_at or now, now), created_at + _MIN_SNAPSHOT_SPACING),
-            max(one.expires_at, 0),
+            max(min(message.created_at or now, now), created_at + _MIN_SNAPSHOT_SPACING),
+            max(message.expires_at, 0),
         )
         records.append(
             VolumeSnapshot(
-                name=one.name, description=one.description, config=config, created_at=created_at, expires_at=expires_at
+                name=message.name,
+                description=message.description,
+                config=config,
+                created_at=created_at,
+                expires_at=expires_at,
             )
         )
     return records

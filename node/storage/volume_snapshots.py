@@ -56,18 +56,18 @@ class RestoreIntent(msgspec.Struct):
     lost: list[str] = []
 
 
-def is_being_restored(notes: LocalState, id: str) -> bool:
+def is_being_restored(local_state: LocalState, id: str) -> bool:
     """Return whether a volume has an unfinished restore, so that its files may be inconsistent."""
-    return notes.get(_RESTORES, id, RestoreIntent) is not None
+    return local_state.get(_RESTORES, id, RestoreIntent) is not None
 
 
-def check_no_pending_shift(notes: LocalState, id: str, volume: Volume) -> None:
+def check_no_pending_shift(local_state: LocalState, id: str, volume: Volume) -> None:
     """Raise NodeError if a UID/GID shift of a custom volume was interrupted.
 
     Only the local intent record shows that file ownership differs from the database, so a copy or another member would
     not know.
     """
-    if id in notes.names(SHIFTS):
+    if id in local_state.names(SHIFTS):
         raise NodeError(
             f"A UID/GID shift of the files in volume '{volume.name}' was interrupted. Start a container that "
             "uses the volume on its member to complete the shift, or restore a snapshot"
@@ -113,7 +113,7 @@ class VolumeSnapshots:
         async with self.locked(id, "snapshot") as (driver, volume), Rollback() as undo:
             view, fresh = self._node.store.view(), str(uuid.uuid4())
             name = name or snapshots_db.next_snapshot_name(
-                one.name for one in snapshots_db.list_snapshots(view, id).values()
+                snapshot.name for snapshot in snapshots_db.list_snapshots(view, id).values()
             )
             snapshots_db.check_name_available(view, id, name)
             undo.add("remove the snapshot", self.delete_incomplete, id)
@@ -224,11 +224,11 @@ class VolumeSnapshots:
 
     async def _remove(self, id: str, should_delete: Callable[[VolumeSnapshot], bool]) -> None:
         view, needed = self._node.store.view(), self._needed_for_restore(id)
-        for one, snapshot in view.all(VOLUME_SNAPSHOTS, id):
-            if should_delete(snapshot) and one not in needed:
+        for snapshot_id, snapshot in view.all(VOLUME_SNAPSHOTS, id):
+            if should_delete(snapshot) and snapshot_id not in needed:
                 pool, volume = volumes_db.locate(view, id)
-                await self._pools.driver(pool).delete_volume(to_driver_snapshot(one))
-                forget = partial(Tx.delete, table=VOLUME_SNAPSHOTS, id=one, group=id)
+                await self._pools.driver(pool).delete_volume(to_driver_snapshot(snapshot_id))
+                forget = partial(Tx.delete, table=VOLUME_SNAPSHOTS, id=snapshot_id, group=id)
                 await self._transact(
                     self._requestor, f"delete snapshot record of volume {volume.name}/{snapshot.name}", forget
                 )
@@ -252,16 +252,16 @@ class VolumeSnapshots:
                 async with self._node.locks.hold(id, "clean up"):
                     await self._finish_restore(id, self._requestor)
                     # One transaction each: together they may be too large.
-                    for one in _due(self._node.store.view(), id):
-                        mark_deleting = partial(self._mark_deleting_if_due, id=id, snapshot=one)
+                    for snapshot in _due(self._node.store.view(), id):
+                        mark_deleting = partial(self._mark_deleting_if_due, id=id, snapshot=snapshot)
                         await self._transact(self._requestor, "expire volume snapshot", mark_deleting)
                     await self.delete_incomplete(id)
 
     def _volumes_needing_cleanup(self) -> list[str]:
         view = self._node.store.view()
-        found = (pair for pool_id, _pool in view.all(POOLS) for pair in volumes_db.all_volumes(view, pool_id))
-        mine = (id for id, volume in found if volume.member == self._node.member)
-        return [id for id in mine if _due(view, id)]
+        volumes = (pair for pool_id, _pool in view.all(POOLS) for pair in volumes_db.all_volumes(view, pool_id))
+        local_ids = (id for id, volume in volumes if volume.member == self._node.member)
+        return [id for id in local_ids if _due(view, id)]
 
     def _mark_deleting_if_due(self, tx: Tx, id: str, snapshot: str) -> None:
         """Mark a custom volume snapshot for deletion if it has expired or was left incomplete.
@@ -270,7 +270,7 @@ class VolumeSnapshots:
         """
         if volumes_db.locate(tx, id)[1].member != self._node.member:
             raise NotFound("The volume is no longer on this member")
-        if (found := tx.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_due_for_deletion(found):
+        if (record := tx.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_due_for_deletion(record):
             snapshots_db.update(tx, id, [snapshot], phase="deleting")
 
     @property
@@ -293,7 +293,7 @@ def _restore_source(view: View, id: str, restore: RestoreIntent) -> VolumeSnapsh
 def _record_restore(tx: Tx, id: str, restore: RestoreIntent, disk: int) -> None:
     snapshots_db.record_restore(tx, id, _restore_source(tx, id, restore), disk)
     snapshots_db.update(tx, id, restore.gained, phase="created")
-    left = [one for one in restore.lost if tx.get(VOLUME_SNAPSHOTS, one, id)]
+    left = [snapshot for snapshot in restore.lost if tx.get(VOLUME_SNAPSHOTS, snapshot, id)]
     snapshots_db.update(tx, id, left, phase="deleting")
 
 

@@ -122,9 +122,9 @@ class Volumes:
         """
         if fresh.kind == "custom" and await driver.has_volume(to_driver_volume(fresh)):
             self._node.store.dry_run(lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, driver.pool), fresh))
-            place = driver.location(to_driver_volume(fresh))
+            location = driver.location(to_driver_volume(fresh))
             raise NodeError(
-                f'Cannot create volume "{fresh.name}": {place} exists already but has no database record. See '
+                f'Cannot create volume "{fresh.name}": {location} exists already but has no database record. See '
                 "lxd-node adopt"
             )
 
@@ -231,9 +231,9 @@ class Volumes:
         async with self._node.locks.hold(id, "delete"):
 
             def mark_deleting(tx: Tx) -> tuple[str, Volume]:
-                found = tx.get_by_name(POOLS, pool)
-                volumes_db.mark_deleting(tx, found, id)
-                return found[0], volumes_db.get(tx, found[0], id)
+                pool_record = tx.get_by_name(POOLS, pool)
+                volumes_db.mark_deleting(tx, pool_record, id)
+                return pool_record[0], volumes_db.get(tx, pool_record[0], id)
 
             pool_id, volume = await self._transact(requestor, request, mark_deleting)
             await driver.delete_volume(to_driver_volume(volume))
@@ -246,15 +246,15 @@ class Volumes:
         await self._transact(requestor, request, lambda tx: volumes_db.delete_records(tx, pool_id, id))
 
     def _name(self, pool_id: str, id: str) -> str:
-        found = self._node.store.view().get(VOLUMES, id, pool_id)
-        return found.name if found else id
+        record = self._node.store.view().get(VOLUMES, id, pool_id)
+        return record.name if record else id
 
     async def _transact(self, requestor: str, request: str, rule: Callable[[Tx], T], undo: Rollback | None = None) -> T:
         return await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo)
 
     def _incarnation(self) -> int:
-        found = find_member(self._node.store.view(), self._node.member)
-        return found.incarnation if found else 0
+        member = find_member(self._node.store.view(), self._node.member)
+        return member.incarnation if member else 0
 
     def find_for_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
         """Return the record and path of the custom volume that a disk device refers to.
@@ -267,8 +267,8 @@ class Volumes:
         pool_id, _record = view.get_by_name(POOLS, pool)
         holders = volumes_db.ids_by_member(view, pool_id, name)
         if self._node.member not in holders:
-            found = ", ".join(member.name for number in holders if (member := find_member(view, number)))
-            message = f"is on {found}: move the container there" if found else "does not exist"
+            member_names = ", ".join(member.name for number in holders if (member := find_member(view, number)))
+            message = f"is on {member_names}: move the container there" if member_names else "does not exist"
             raise NotFound(f'Storage volume "{name}" of type "custom" {message}')
         volume = volumes_db.get(view, pool_id, holders[self._node.member])
         volumes_db.check_mountable(volume)
@@ -326,8 +326,8 @@ class Volumes:
         if left := self._leftover(id):
             async with self._pools.mount_lock(left[1]), self._node.locks.hold(id, "clean up"):
                 await self._confirm_leftover(id)
-                if found := self._leftover(id):  # No other task was about to delete it.
-                    pool_id, pool, volume = found
+                if record := self._leftover(id):  # No other task was about to delete it.
+                    pool_id, pool, volume = record
                     await self._pools.driver(pool).delete_volume(to_driver_volume(volume))
                     await self._delete_snapshots_and_record(pool_id, id, f"member:{self._node.member}")
 

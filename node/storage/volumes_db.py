@@ -35,19 +35,19 @@ from lxdnode.node.store.tables import Tx, View
 def check_type(kind: str) -> VolumeKind:
     """Return the volume type from a request, or raise Invalid if it is unknown."""
     try:
-        found: VolumeKind = msgspec.convert(kind, VolumeKind)
+        converted: VolumeKind = msgspec.convert(kind, VolumeKind)
     except msgspec.ValidationError:
         raise Invalid("invalid storage volume type name") from None
-    return found
+    return converted
 
 
 def check_content_type(kind: str) -> ContentType:
     """Return the content type from a request, defaulting to `filesystem`, or raise Invalid if it is unknown."""
     try:
-        found: ContentType = msgspec.convert(kind or "filesystem", ContentType)
+        converted: ContentType = msgspec.convert(kind or "filesystem", ContentType)
     except msgspec.ValidationError:
         raise Invalid(f'Invalid volume content type name "{kind}": use filesystem or block') from None
-    return found
+    return converted
 
 
 def check_new(kind: str, name: str) -> None:
@@ -71,8 +71,8 @@ def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
 
 def ids_by_member(view: View, pool_id: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
     """Return the IDs of the volumes with the given name and type in a pool, by member ID."""
-    found = all_volumes(view, pool_id)
-    return {volume.member: id for id, volume in found if (volume.kind, volume.name) == (kind, name)}
+    matches = all_volumes(view, pool_id)
+    return {volume.member: id for id, volume in matches if (volume.kind, volume.name) == (kind, name)}
 
 
 def find(view: View, disk: Mapping[str, str], member: int) -> str | None:
@@ -127,7 +127,10 @@ def member_volumes(view: View, pool: str, member: int) -> Iterator[HostVolume]:
 
 def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
     """Return the storage driver's volume objects for a volume and all its snapshots, even incomplete ones."""
-    return [to_driver_volume(volume), *(to_driver_snapshot(one) for one, _ in view.all(VOLUME_SNAPSHOTS, id))]
+    return [
+        to_driver_volume(volume),
+        *(to_driver_snapshot(snapshot_id) for snapshot_id, _ in view.all(VOLUME_SNAPSHOTS, id)),
+    ]
 
 
 def _owner_url(name: str) -> str:
@@ -217,8 +220,8 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
             f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: set the '
             f"size on the root disk device (lxc config device set {volume.name} root size=...)"
         )
-    if volume.kind != "custom" and (wrong := sorted(new.keys() & keys.CUSTOM_ONLY)):
-        raise Invalid(f"the key {wrong[0]} can be used with custom storage volumes only")
+    if volume.kind != "custom" and (rejected := sorted(new.keys() & keys.CUSTOM_ONLY)):
+        raise Invalid(f"the key {rejected[0]} can be used with custom storage volumes only")
     try:
         keys.check_volume(driver, new)
     except InvalidKey as error:
@@ -246,11 +249,11 @@ def check_disk(view: View, disk: Mapping[str, str]) -> None:
     A volume that does not exist yet is accepted.
     """
     pool_id = view.find(KIND, disk["pool"]) or ""
-    found = [
+    volumes = [
         get(view, pool_id, id) for id in ids_by_member(view, pool_id, disk["source"].removeprefix("custom/")).values()
     ]
-    if found and all(volume.is_block for volume in found):
-        check_mountable(found[0])
+    if volumes and all(volume.is_block for volume in volumes):
+        check_mountable(volumes[0])
 
 
 def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
@@ -325,9 +328,13 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
 
 def _running_containers(view: View, pool: str, volume: Volume) -> list[str]:
     """Return the sorted names of the running containers that use a volume."""
-    near = (expand(view, id) for id, _container in _potential_users(view, pool, volume))
-    running = (one for one in near if one.status.state != STOPPED)
-    return sorted(one.name for one in running if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
+    candidates = (expand(view, id) for id, _container in _potential_users(view, pool, volume))
+    running = (instance for instance in candidates if instance.status.state != STOPPED)
+    return sorted(
+        instance.name
+        for instance in running
+        if any(_uses(disk, pool, volume.name) for disk in instance.devices.values())
+    )
 
 
 def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
@@ -386,21 +393,29 @@ def used_by(view: View, pool: str, volume: Volume) -> list[str]:
 
 def _using_profiles(view: View, pool: str, volume: Volume) -> list[str]:
     """Return the sorted names of the profiles with a disk device that refers to a volume."""
-    found = (profile for _id, profile in view.all(PROFILES))
-    return sorted(one.name for one in found if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
+    profiles = (profile for _id, profile in view.all(PROFILES))
+    return sorted(
+        stat_result.name
+        for stat_result in profiles
+        if any(_uses(disk, pool, volume.name) for disk in stat_result.devices.values())
+    )
 
 
 def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
     """Return the containers with a local disk device that refers to a volume."""
-    near = _potential_users(view, pool, volume)
-    return [(id, one) for id, one in near if any(_uses(disk, pool, volume.name) for disk in one.devices.values())]
+    candidates = _potential_users(view, pool, volume)
+    return [
+        (id, container)
+        for id, container in candidates
+        if any(_uses(disk, pool, volume.name) for disk in container.devices.values())
+    ]
 
 
 def _potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
     """Return the containers that could use a volume: those on its member, or all of them if the pool is shared."""
-    found = view.get(POOLS, view.find(KIND, pool) or "")
-    is_shared = found is not None and registry.find(found.driver).is_shared
-    return [(id, one) for id, one in view.all(CONTAINERS) if is_shared or one.member == volume.member]
+    pool_record = view.get(POOLS, view.find(KIND, pool) or "")
+    is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared
+    return [(id, container) for id, container in view.all(CONTAINERS) if is_shared or container.member == volume.member]
 
 
 def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:

@@ -51,7 +51,7 @@ class WatermarkWriter:
     def __init__(self, directory: Path, store: Store) -> None:
         self._path = directory / _NAME
         self._store = store
-        self._found = read_watermark(directory)
+        self._stored = read_watermark(directory)
         self._wanted: AppliedWatermark | None = None
         self._written: AppliedWatermark | None = None
         self._writing = threading.Lock()
@@ -59,8 +59,8 @@ class WatermarkWriter:
     @property
     def is_ahead(self) -> bool:
         """Whether a previous daemon process changed the host at a Raft index that this one has not applied yet."""
-        found, log = self._found, self._store.log
-        return found is not None and found.identity == log.identity and found.index > log.state.index
+        stored, log = self._stored, self._store.log
+        return stored is not None and stored.identity == log.identity and stored.index > log.state.index
 
     def check(self) -> None:
         """Check that the local database has caught up with the host's state.
@@ -84,7 +84,7 @@ class WatermarkWriter:
         while self.is_ahead and not recorded.is_set():
             with trio.move_on_after(_POLL_INTERVAL):
                 await recorded.wait()
-        self._found = None
+        self._stored = None
 
     def advance_blocking(self) -> None:
         """Save the last applied Raft index to the watermark file, blocking the calling thread.

@@ -40,5 +40,5 @@ class CommitMarkers:
 
 def marker_index(state: State, change: Transaction) -> int:
     """Return the log index at which a transaction with a commit marker was committed, or 0 if it was not."""
-    found = state.get(COMMIT_MARKERS.name, str(change.member), change.id)
-    return found.revision if found else 0
+    marker = state.get(COMMIT_MARKERS.name, str(change.member), change.id)
+    return marker.revision if marker else 0

@@ -7,7 +7,7 @@ from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 def common_schema_version(view: View) -> int:
     """Return the highest schema version that all members support, including offline and joining members."""
-    return min(one.supported_schema_version for _id, one in view.all(MEMBERS) if one.phase != "removed")
+    return min(member.supported_schema_version for _id, member in view.all(MEMBERS) if member.phase != "removed")
 
 
 def raise_schema_version(tx: Tx) -> None:
@@ -21,7 +21,12 @@ def raise_schema_version(tx: Tx) -> None:
 def required_release(view: View, level: int) -> str:
     """Name a release that supports a schema version, based on what the members run, for use in error messages."""
     version = next(
-        (one.version for _id, one in view.all(MEMBERS) if one.supported_schema_version >= level and one.version), ""
+        (
+            member.version
+            for _id, member in view.all(MEMBERS)
+            if member.supported_schema_version >= level and member.version
+        ),
+        "",
     )
     return f"lxd-node {version}" if version else "a newer lxd-node"
 

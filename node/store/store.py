@@ -104,7 +104,7 @@ class Store:
         try:
             await self.log.barrier()
         except Stale:
-            return self.log.state.index if "stale_is_told" not in self.log.disabled_checks else None
+            return self.log.state.index if "report_stale_reads" not in self.log.disabled_checks else None
         return None
 
     async def transact(
@@ -164,7 +164,7 @@ class Store:
                 if self.exclusion_reason:
                     raise
                 if str(error) != last_error:
-                    logger.warning("cannot commit transaction yet; retrying", request=request, why=str(error))
+                    logger.warning("cannot commit transaction yet; retrying", request=request, reason=str(error))
                 last_error = str(error)
             await trio.sleep(_RETRY_INTERVAL)
 
@@ -221,12 +221,12 @@ class Store:
             Invalid: The ID is malformed or too old to check.
         """
         try:
-            born = creation_index(transaction)
+            created_index = creation_index(transaction)
         except ValueError:
             raise Invalid(f"Invalid transaction ID {transaction}: get one from GET /internal/transaction") from None
         await self.barrier()
         state = self.log.state
-        if born + 1 < state.oldest_result_index:
+        if created_index + 1 < state.oldest_result_index:
             raise _too_old_error(transaction)
         _check_not_done(state, transaction)
 
@@ -236,7 +236,9 @@ class Store:
         That is the case if the log entry lacks a key that this attempt wrote, such as a newly generated object ID.
         """
         since = self.log.changes_since(outcome.index - 1)
-        return bool(since and {(one.table, one.group, one.name) for one in change.writes}.difference(since[0].keys))
+        return bool(
+            since and {(entry.table, entry.group, entry.name) for entry in change.writes}.difference(since[0].keys)
+        )
 
     async def _prepare(self, func: Callable[[Tx], T]) -> tuple[Tx, T]:
         """Run a transaction function, and return the open transaction and the function's result.

@@ -105,7 +105,9 @@ class Table(Generic[R]):
         Runs when the cache doubles, so it is amortized O(1).
         """
         cached = self._cache.items()
-        self._cache = {key: found for key, found in cached if state.get(self.name, *key) is found[0]}
+        self._cache = {
+            key: cached_value for key, cached_value in cached if state.get(self.name, *key) is cached_value[0]
+        }
         self._cache_limit = max(self._MIN_CACHE_LIMIT, 2 * len(self._cache))
 
     def reference(self, id: str) -> str:
@@ -223,20 +225,20 @@ class Tx(View):
         self._events: list[Event] = []
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
-        found = self.state.get(table, group, name)
-        revision = found.revision if found else 0
+        document = self.state.get(table, group, name)
+        revision = document.revision if document else 0
         self._expects.setdefault((table, group, name), Expect(table, group, name, revision))
         if (table, group, name) in self._writes:
             value = self._writes[table, group, name]
             return None if value is None else RawRecord(value, 0)
-        return found
+        return document
 
     def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
         revision = self.state.group_revision(table, group)
         self._expects.setdefault((table, group), ExpectGroup(table, group, revision))
         own = self._by_group.get((table, group), {})
-        found = {name: document for name, document in self.state.group(table, group).items() if name not in own}
-        return found | {name: RawRecord(value, 0) for name, value in own.items() if value is not None}
+        documents = {name: document for name, document in self.state.group(table, group).items() if name not in own}
+        return documents | {name: RawRecord(value, 0) for name, value in own.items() if value is not None}
 
     def put(self, table: Table[R], id: str, record: R, group: str = "") -> None:
         """Write a record, preserving fields that only newer versions know."""
@@ -320,10 +322,10 @@ class Tx(View):
             request: HTTP method and path to record in the history.
             id: Transaction ID from an earlier `new_id` call. By default a new one is generated.
         """
-        born = self.state.index if id is None else creation_index(id)
+        created_index = self.state.index if id is None else creation_index(id)
         return Transaction(
-            id=id or new_id(born),
-            born=born,
+            id=id or new_id(created_index),
+            born=created_index,
             level=self.level,
             author=requestor,
             at=time.time(),
@@ -337,8 +339,8 @@ class Tx(View):
 
 def in_batches(ids: Iterable[str]) -> list[list[str]]:
     """Split IDs into sorted batches small enough for one transaction to delete a few records per ID."""
-    found = sorted(ids)
-    return [found[first : first + _BATCH_SIZE] for first in range(0, len(found), _BATCH_SIZE)]
+    sorted_ids = sorted(ids)
+    return [sorted_ids[first : first + _BATCH_SIZE] for first in range(0, len(sorted_ids), _BATCH_SIZE)]
 
 
 def _write(key: tuple[str, str, str], value: bytes | None) -> Put | Delete:

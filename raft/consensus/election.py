@@ -40,7 +40,7 @@ class Election:
         self._last_transfer_target = 0  # Target of the last leadership transfer.
         self._writing_since: float | None = None  # When the pending write of term and vote began.
         self._wait_for_votes_until = float("-inf")
-        self.barred = False  # Removed from the cluster, or unable to apply committed entries.
+        self.is_ineligible = False  # Removed from the cluster, or unable to apply committed entries.
 
     @property
     def own(self) -> int:
@@ -48,7 +48,7 @@ class Election:
 
     @property
     def can_campaign(self) -> bool:
-        is_fit = not self.barred and not self._guard.is_resyncing
+        is_fit = not self.is_ineligible and not self._guard.is_resyncing
         return is_fit and (self.own in self._journal.members.voters or self._is_needed)
 
     @property
@@ -98,8 +98,8 @@ class Election:
             self._writing_since = now
 
     def _has_won_prevote(self) -> bool:
-        alone = self._journal.members.voters == (self.own,)
-        return alone or self._prevote_won_term == self._core.term or "pre_vote" in self._disabled_checks
+        is_sole_voter = self._journal.members.voters == (self.own,)
+        return is_sole_voter or self._prevote_won_term == self._core.term or "pre_vote" in self._disabled_checks
 
     def _start_prevote(self, now: float) -> None:
         """Start a pre-vote, to check that an election can be won before raising the term (Raft dissertation, 9.6)."""
@@ -107,10 +107,10 @@ class Election:
         if now < self._wait_for_votes_until:
             return
         self._prevote_term, self._prevotes = self._core.term, {self.own}
-        question = {"last_log_index": self._journal.last, "last_log_term": self._journal.last_term}
+        request = {"last_log_index": self._journal.last, "last_log_term": self._journal.last_term}
         for member in self._journal.members.voters:
             if member != self.own:
-                self._send(member, {"type": "prevote", "term": self._core.term, **question})
+                self._send(member, {"type": "prevote", "term": self._core.term, **request})
 
     def on_prevote(self, now: float, member: int, message: Message) -> None:
         """Grant a pre-vote if no leader is alive and the candidate's log is up to date. Changes no state."""

@@ -180,7 +180,7 @@ class SnapshotReceiver:
             offset == 0
             and file == self._file
             and file[2] is not None
-            and "transfers_go_on" not in self._disabled_checks
+            and "continue_snapshot_transfer" not in self._disabled_checks
         ):
             self._send(member, {"type": "snapshot_ok", "index": index, "offset": self._offset})
             return
@@ -208,7 +208,7 @@ class SnapshotReceiver:
         self._worker.submit(write, done)
 
     def _verify(self, member: int, index: int) -> None:
-        found: list[tuple[SnapshotHeader, State]] = []
+        decoded: list[tuple[SnapshotHeader, State]] = []
 
         def read() -> None:
             head, state = decode(self._disk.read(RECEIVED_NAME), RECEIVED_NAME)
@@ -218,12 +218,12 @@ class SnapshotReceiver:
                     f"epoch of cluster {self._identity.cluster}"
                 )
             self._disk.publish(RECEIVED_NAME, name_of(head.index))
-            found.append((head, state))
+            decoded.append((head, state))
 
         def done(failure: BaseException | None) -> None:
             self._file, self._verifying, self.failure = None, False, failure
-            if found:
-                self._install(member, *found[0])
+            if decoded:
+                self._install(member, *decoded[0])
             elif isinstance(failure, NewerFormat):
                 self._outdated(failure.level)
             elif isinstance(failure, CorruptionError):

@@ -51,12 +51,16 @@ class Liveness:
         ages = {member: now - self._last_contact.get(member, self.started) for member in members}
         if leader != self.own and self._table_at is not None:
             elapsed = now - self._table_at
-            told = {
+            reported_ages = {
                 member: self._table[member] + elapsed if member in self._table else ages[member] for member in members
             }
             if leader is not None and leader in members:  # The leader may have joined while this member was offline.
-                told[leader] = ages[leader]
-            ages = told if leader is not None else {member: min(ages[member], told[member]) for member in members}
+                reported_ages[leader] = ages[leader]
+            ages = (
+                reported_ages
+                if leader is not None
+                else {member: min(ages[member], reported_ages[member]) for member in members}
+            )
         ages[self.own] = 0.0
         return ages
 
@@ -68,16 +72,16 @@ class Liveness:
             return
         self._sent_at[member] = now
         self.reports[self.own] = self.report
-        asks = now - self._clock_asked_at.get(member, UNSET) >= CLOCK_CHECK_INTERVAL
-        if asks:  # Resend all reports, in case the member has restarted.
+        is_clock_check_due = now - self._clock_asked_at.get(member, UNSET) >= CLOCK_CHECK_INTERVAL
+        if is_clock_check_due:  # Resend all reports, in case the member has restarted.
             self._sent_reports.pop(member, None)
         known = self._sent_reports.setdefault(member, {})
-        news = {number: report for number, report in self.reports.items() if known.get(number) != report}
-        known.update(news)
+        changes = {number: report for number, report in self.reports.items() if known.get(number) != report}
+        known.update(changes)
         message["ages"] = self.ages(members, now, self.own)
-        if news:
-            message["reports"] = news
-        if asks:
+        if changes:
+            message["reports"] = changes
+        if is_clock_check_due:
             self._clock_asked_at[member] = now
             self.skews = {number: skew for number, skew in self.skews.items() if number in members} | {self.own: 0.0}
             message |= {"asked_at": now, "skews": dict(self.skews)}
@@ -85,8 +89,8 @@ class Liveness:
     def on_response(self, member: int, message: Message, now: float) -> None:
         if "report" in message:
             self.reports[member] = message["report"]
-        if "clock" in message and (trip := now - message["asked_at"]) <= MAX_ROUND_TRIP:
-            self.skews[member] = message["clock"] - (self.clock() - trip / 2)
+        if "clock" in message and (round_trip := now - message["asked_at"]) <= MAX_ROUND_TRIP:
+            self.skews[member] = message["clock"] - (self.clock() - round_trip / 2)
 
     # Follower side.
 
@@ -95,9 +99,9 @@ class Liveness:
 
         The report is included only if the leader does not have it yet, and the time only if the leader requested it.
         """
-        told = (leader, message["term"], self.report)
-        if told != self._sent_to_leader:
-            self._sent_to_leader = told
+        last_sent = (leader, message["term"], self.report)
+        if last_sent != self._sent_to_leader:
+            self._sent_to_leader = last_sent
             message["report"] = self.report
         if self._clock_question is not None and self._clock_question[0] == message["term"]:
             message |= {"asked_at": self._clock_question[1], "clock": self.clock()}

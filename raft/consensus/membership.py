@@ -79,8 +79,8 @@ def rejection_reason(old: Members, new: Members, leader: int) -> str | None:
         return "only one voter can be added or removed at a time"
     if leader not in new.voters:
         return "the leader cannot be demoted: transfer leadership first"
-    gone = old.all - new.all
-    if gone & set(old.voters):
+    removed = old.all - new.all
+    if removed & set(old.voters):
         return "a voter must be demoted before it is removed"
     return None
 
@@ -133,8 +133,8 @@ def plan_voter_change(
         return VoteChange(absent[0], voter=True)
     surplus = offline + [number for number in reversed(kept) if number not in offline and number != leader]
     present = [number for number in leaving if number in reachable]
-    gone = [number for number in voters if number not in reachable]
-    demoted = gone + present if leaving and kept else surplus if len(kept) > max(wanted, 1) else []
+    unreachable = [number for number in voters if number not in reachable]
+    demoted = unreachable + present if leaving and kept else surplus if len(kept) > max(wanted, 1) else []
     if not demoted:
         return None
     return TransferLeadership() if demoted[0] == leader else VoteChange(demoted[0], voter=False)

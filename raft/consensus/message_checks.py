@@ -29,7 +29,7 @@ class MessageChecker:
         self.resent_in: dict[int, int] = {}  # Leader only: round started by each member's last rejection.
         self._votes: tuple[int, set[int]] = (0, set())
         self._compared = 0  # Last index covered by the current AppendEntries.
-        self._agreed = 0  # Last index at which the local log matches it.
+        self._match_index = 0  # Last index at which the local log matches it.
         self._round = 0  # Read round of the current AppendEntries.
         self._reply_required = True  # Whether the current AppendEntries requires a reply.
         self._pending_ack: Message | None = None  # Pending acknowledgement to the leader.
@@ -70,16 +70,12 @@ class MessageChecker:
         self._round = message.get("round", 0)
         self._reply_required = message.get("asks", True)
         compared = message.get("prevLogIdx", 0) + len(message.get("entries", ()))
-        self._compared, self._agreed = message.get("compared", compared), 0
+        self._compared, self._match_index = message.get("compared", compared), 0
         self.core.receive(now, member, message)  # Replies through `emit`, unless there was nothing to compare.
-        if "commit_what_was_compared" in self.disabled_checks:
-            self._agreed = self.journal.last
-        self.core.follow_commit(min(message["commit_index"], self._agreed))
-        if (
-            "prevLogIdx" not in message
-            and self._reply_required
-            and "who_lacks_the_log_answers" not in self.disabled_checks
-        ):
+        if "commit_only_matched" in self.disabled_checks:
+            self._match_index = self.journal.last
+        self.core.follow_commit(min(message["commit_index"], self._match_index))
+        if "prevLogIdx" not in message and self._reply_required and "reject_missing_prefix" not in self.disabled_checks:
             self._queue_response(
                 member, {"type": "next_node_idx", "next_node_idx": 0, "success": False, "reset": False}
             )
@@ -111,8 +107,8 @@ class MessageChecker:
     def _queue_response(self, member: int, message: Message) -> None:
         message |= {"term": self.core.term, "round": self._round}
         if message["success"]:
-            self._agreed = self._compared
-            if "answer_what_was_compared" not in self.disabled_checks:
+            self._match_index = self._compared
+            if "ack_only_matched" not in self.disabled_checks:
                 message["next_node_idx"] = self._compared + 1
             if self._reply_required or self._pending_ack is None or self._pending_ack["term"] != message["term"]:
                 self._sent_index = -1
@@ -128,16 +124,16 @@ class MessageChecker:
 
         A further acknowledgement is sent whenever more of the entries have been synced.
         """
-        owed = self._pending_ack
-        if owed is None or owed["term"] != self.core.term:
+        pending = self._pending_ack
+        if pending is None or pending["term"] != self.core.term:
             self._pending_ack = None
             return
-        index = owed["next_node_idx"] - 1
-        if "acks_are_durable" not in self.disabled_checks:
+        index = pending["next_node_idx"] - 1
+        if "fsync_before_ack" not in self.disabled_checks:
             index = min(index, self.journal.durable)
         if index != self._sent_index:
             self._sent_index = index
-            self.send(self._pending_ack_to, owed | {"next_node_idx": index + 1})
+            self.send(self._pending_ack_to, pending | {"next_node_idx": index + 1})
 
     def votes_of(self, term: int) -> set[int]:
         if self._votes[0] != term:

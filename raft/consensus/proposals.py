@@ -55,13 +55,13 @@ class HaltReasons:
         """Whether this member must reject writes even if it has quorum."""
 
     def mark_removed(self) -> None:
-        self.removed = self._election.barred = True
+        self.removed = self._election.is_ineligible = True
 
     def mark_outdated(self, level: int) -> None:
-        self.needs_level, self.is_halted, self._election.barred = level, True, True
+        self.needs_level, self.is_halted, self._election.is_ineligible = level, True, True
 
     def mark_superseded(self) -> None:
-        self.superseded = self.is_halted = self._election.barred = True
+        self.superseded = self.is_halted = self._election.is_ineligible = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +288,7 @@ class Proposals:
         A membership or schema version change gets its own entry, once all earlier entries are applied. Transactions
         from members that have since been removed are dropped.
         """
-        for tx_id in [one for one, queued in self._queue.items() if queued.origin not in self.journal.members]:
+        for tx_id in [tx_id for tx_id, queued in self._queue.items() if queued.origin not in self.journal.members]:
             del self._queue[tx_id]
         if not self._queue or self.paused:
             return None

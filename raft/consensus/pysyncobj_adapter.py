@@ -361,11 +361,11 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         and still be overwritten by a leader that never received it.
         """
         journal, match = self._journal, self._SyncObj__raftMatchIndex
-        own = journal.durable if "own_entries_are_durable" not in self._disabled_checks else journal.last
+        own = journal.durable if "fsync_before_commit" not in self._disabled_checks else journal.last
         held = sorted([own, *(match[node] for node in self._SyncObj__otherNodes)], reverse=True)
         index = held[len(held) // 2]
         if index > journal.commit and (
-            journal.term_at(index) == self.term or "own_terms_commit" in self._disabled_checks
+            journal.term_at(index) == self.term or "commit_current_term_only" in self._disabled_checks
         ):
             journal.commit = index
 
@@ -388,15 +388,15 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         for node in voters | self._SyncObj__readonlyNodes:
             if node not in self._SyncObj__connectedNodes:
                 continue
-            news = (self.commit, self.round if node in voters else 0)  # Only voters confirm reads.
-            told = self._last_sent.get(node.id)
-            wants_reply = heartbeat or told is None or told[1] != news[1]
+            progress = (self.commit, self.round if node in voters else 0)  # Only voters confirm reads.
+            last_sent = self._last_sent.get(node.id)
+            wants_reply = heartbeat or last_sent is None or last_sent[1] != progress[1]
             sent = self._send_entries(node.id, wants_reply)
             if defer_commit and not sent and not wants_reply:
                 continue
-            if not sent and (heartbeat or told != news):
+            if not sent and (heartbeat or last_sent != progress):
                 self._send_append(node.id, [], wants_reply)
-            self._last_sent[node.id] = news
+            self._last_sent[node.id] = progress
 
     def _send_entries(self, member: int, wants_reply: bool) -> bool:
         flight = self._inflight.setdefault(member, deque())

@@ -74,7 +74,7 @@ class RawNode:
         self._deliver = deliver
         self._journal_worker, self._snapshot_worker = journal_worker, snapshot_worker
         self.journal, self._segments = wal.load(disk, limits.segment_bytes)
-        self.state, found = self._load_snapshot()
+        self.state, loaded = self._load_snapshot()
         self.journal.restore_watermark(bookmark)
         self.recent = RecentChanges(self.state.index)
         sizes = limits.history_segment_bytes, limits.history_bytes
@@ -93,7 +93,7 @@ class RawNode:
         self.liveness = Liveness(own, now, clock)
         workers, log = (journal_worker, snapshot_worker), (self.core, self.journal, self.archive)
         self.snapshots = SnapshotManager(
-            disk, self._segments, workers, *log, lambda: self.state, self._post, limits, found, disabled_checks
+            disk, self._segments, workers, *log, lambda: self.state, self._post, limits, loaded, disabled_checks
         )
         self.receiver = SnapshotReceiver(
             self.identity,
@@ -121,10 +121,10 @@ class RawNode:
             self.core.campaign()  # The only voter need not wait for an election timeout.
 
     def _load_snapshot(self) -> tuple[State, int]:
-        found = snapshot_file.load(self._disk, self.journal)
-        if found is None:
+        loaded = snapshot_file.load(self._disk, self.journal)
+        if loaded is None:
             return State(index=wal.FIRST_INDEX), 0
-        name, head, state = found
+        name, head, state = loaded
         if "aligned" not in self._disabled_checks:
             self.journal.align(head.index, head.term, head.members)
         snapshot_file.remove_others(self._disk, name)
@@ -168,10 +168,10 @@ class RawNode:
         return self._due
 
     def _compensate_for_lag(self, now: float) -> None:
-        late = now - self._due
-        if late > LAG_THRESHOLD:
-            self.core.extend_timeouts(late)
-            self.guard.heard_at += late
+        lag = now - self._due
+        if lag > LAG_THRESHOLD:
+            self.core.extend_timeouts(lag)
+            self.guard.heard_at += lag
 
     def _next_step(self, now: float) -> float:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
@@ -285,14 +285,14 @@ class RawNode:
 
         Log entries may be sent before they are synced, because only durable entries count toward a commit.
         """
-        if not self.journal.vote_is_durable and "votes_are_durable" not in self._disabled_checks:
+        if not self.journal.vote_is_durable and "fsync_before_vote" not in self._disabled_checks:
             if self.disk_full or len(self._outbox) > 1000:
                 self._outbox.clear()  # This may take long, and all messages are resent anyway.
             return
-        farewells = [
+        removal_notices = [
             (member, {"type": "removed", "term": self.core.term}) for member in self.removals.take_removal_notices()
         ]
-        outbox, self._outbox = self._outbox + farewells, []
+        outbox, self._outbox = self._outbox + removal_notices, []
         for member, message in outbox:
             if member in self.connected:
                 self._deliver(member, message)
@@ -307,7 +307,9 @@ class RawNode:
         self.reads.forget(member)
         # Also drop the peer's unread barrier requests. After a restart, it could mistake the reply for that of a later
         # request and read stale data.
-        unread = [(one, message) for one, message in self.inbox if (one, message.get("type")) != (member, "barrier")]
+        unread = [
+            (number, message) for number, message in self.inbox if (number, message.get("type")) != (member, "barrier")
+        ]
         self.inbox = deque(unread)
         self.unreachable_voters = self._find_unreachable_voters()
         if up:
@@ -348,7 +350,7 @@ class RawNode:
         for member in members.all - before.all:
             self.liveness.add_member(member, self._now)
         self.core.configure(members)
-        if "removals_are_committed" in self._disabled_checks:
+        if "commit_removal_first" in self._disabled_checks:
             for member in before.all - members.all:
                 self._post(member, {"type": "removed", "term": self.core.term})
         if self.core.is_leader and self.identity.member not in members.voters:
@@ -370,9 +372,9 @@ class RawNode:
         if self.identity.member not in voters and self.core.leader in self.connected and not self.halt.removed:
             return ()
         reached = {self.identity.member} if self.halt.removed else {self.identity.member, *self.connected}
-        away = tuple(member for member in voters if member not in reached)
-        lacking = len(voters) - len(away) < self.journal.members.quorum
-        return away if lacking and (self.halt.removed or self._now - self.links_awaited_since > GRACE) else ()
+        unreachable = tuple(member for member in voters if member not in reached)
+        lacking = len(voters) - len(unreachable) < self.journal.members.quorum
+        return unreachable if lacking and (self.halt.removed or self._now - self.links_awaited_since > GRACE) else ()
 
     @property
     def barriers_unavailable(self) -> bool:
@@ -407,10 +409,10 @@ class RawNode:
 
     def _written(self, failure: BaseException | None) -> None:
         full = is_full(failure)
-        if full and "full_disks_refuse" not in self._disabled_checks:
+        if full and "reject_on_full_disk" not in self._disabled_checks:
             self._on_full_disk()
             return
-        if failure is not None and not full and "failed_syncs_end" not in self._disabled_checks:
+        if failure is not None and not full and "halt_on_fsync_failure" not in self._disabled_checks:
             raise failure  # The file's state after a failed sync is unknown, so acknowledge nothing more.
         self.disk_full, self._syncing, self._synced_at = False, None, self._now
         self.journal.mark_durable()
@@ -444,5 +446,5 @@ class RawNode:
             self.snapshots.remove_old()
             self.proposals.resolve_from_snapshot(state)
         index = min(self.journal.commit, self.journal.durable)  # Every future leader has these entries.
-        answer = {"next_node_idx": index + 1, "success": True, "reset": False, "term": self.core.term, "round": 0}
-        self._post(member, {"type": "next_node_idx", **answer})
+        response = {"next_node_idx": index + 1, "success": True, "reset": False, "term": self.core.term, "round": 0}
+        self._post(member, {"type": "next_node_idx", **response})

@@ -45,7 +45,7 @@ class ReadBarriers:
         self._disabled_checks = disabled_checks
         self._own = journal.identity.member
         self._new: list[Callable[[], None]] = []
-        self._asked: list[tuple[int, Callable[[], None]]] = []  # Each with the token of its first request.
+        self._pending: list[tuple[int, Callable[[], None]]] = []  # Each with the token of its first request.
         self._asked_at = 0.0
         self._asked_leader: tuple[int | None, int] = (None, 0)
         self._token = 0
@@ -56,14 +56,14 @@ class ReadBarriers:
 
     def begin(self, done: Callable[[], None]) -> None:
         """Register a read barrier that calls `done` once everything committed before this call is applied locally."""
-        if "reads_are_confirmed" in self._disabled_checks:
+        if "read_index_quorum" in self._disabled_checks:
             self._confirmed.append((self._core.applied, done))
         else:
             self._new.append(done)
 
     def cancel(self, done: Callable[[], None]) -> None:
         self._new = [waiter for waiter in self._new if waiter != done]
-        self._asked = [(first, waiter) for first, waiter in self._asked if waiter != done]
+        self._pending = [(first, waiter) for first, waiter in self._pending if waiter != done]
         self._confirmed = [(index, waiter) for index, waiter in self._confirmed if waiter != done]
 
     def forget(self, member: int) -> None:
@@ -72,7 +72,7 @@ class ReadBarriers:
 
     @property
     def pending(self) -> bool:
-        return bool(self._new or self._asked)
+        return bool(self._new or self._pending)
 
     @property
     def is_current(self) -> bool:
@@ -98,12 +98,12 @@ class ReadBarriers:
     def _send_request(self, now: float) -> None:
         leader = (self._core.leader, self._core.term)
         lost = leader != self._asked_leader or now - self._asked_at > RETRY
-        if self._asked and not lost:
+        if self._pending and not lost:
             return  # New barriers join the next request.
         if not self.pending or leader[0] is None:
             return
         self._token += 1
-        self._asked += [(self._token, done) for done in self._new]
+        self._pending += [(self._token, done) for done in self._new]
         self._new = []
         self._asked_at, self._asked_leader = now, leader
         if leader[0] == self._own:
@@ -133,8 +133,8 @@ class ReadBarriers:
 
         The reply is valid even if the request has since been resent, as always happens on a slow network.
         """
-        self._confirmed += [(index, done) for first, done in self._asked if first <= token]
-        self._asked = [(first, done) for first, done in self._asked if first > token]
+        self._confirmed += [(index, done) for first, done in self._pending if first <= token]
+        self._pending = [(first, done) for first, done in self._pending if first > token]
 
     def _send_responses(self) -> None:
         if not self._core.is_leader or not self._core.has_committed_in_term or not self._requests:
@@ -148,8 +148,8 @@ class ReadBarriers:
             elif request.member == self._own:
                 self.on_response(request.token, request.index)
             else:
-                answer = {"type": "barrier_ok", "token": request.token, "index": request.index}
-                self._send(request.member, answer)
+                response = {"type": "barrier_ok", "token": request.token, "index": request.index}
+                self._send(request.member, response)
         self._requests = waiting
 
     def _is_confirmed(self, round_: int) -> bool:

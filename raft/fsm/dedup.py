@@ -41,12 +41,12 @@ class ResultTable(msgspec.Struct, frozen=True):
         """Build the result table from rows sorted by log index."""
         held: dict[int, list[bytes]] = {}
         details: dict[bytes, tuple[str, TxResult]] = {}
-        for index, answers in rows:
-            for tx_id, answer in answers:
+        for index, results in rows:
+            for tx_id, result in results:
                 key = _key(tx_id)
                 held.setdefault(_bucket(key), []).append(_record(key, index))
-                if _needs_details(key, tx_id, index, answer):
-                    details[key] = (tx_id, answer)
+                if _needs_details(key, tx_id, index, result):
+                    details[key] = (tx_id, result)
         return cls(Map({bucket: b"".join(records) for bucket, records in held.items()}), Map(details))
 
     def get(self, tx_id: str, first: int) -> TxResult | None:
@@ -63,7 +63,7 @@ class ResultTable(msgspec.Struct, frozen=True):
             return None
         return self.details[key][1] if key in self.details else index
 
-    def add(self, tx_id: str, index: int, answer: TxResult, first: int) -> Self:
+    def add(self, tx_id: str, index: int, result: TxResult, first: int) -> Self:
         """Return a copy of the table with one more transaction result.
 
         `index` must not be lower than any index in the table. Results older than index `first` may be dropped.
@@ -73,11 +73,11 @@ class ResultTable(msgspec.Struct, frozen=True):
         records, details = self.buckets.get(bucket, b""), self.details
         if records and _index(records, 0) < first:
             kept = _first_offset(records, first)
-            for gone in _keys(records[:kept]):
-                details = details.delete(gone) if gone in details else details
+            for removed in _keys(records[:kept]):
+                details = details.delete(removed) if removed in details else details
             records = records[kept:]
-        if _needs_details(key, tx_id, index, answer):
-            details = details.set(key, (tx_id, answer))
+        if _needs_details(key, tx_id, index, result):
+            details = details.set(key, (tx_id, result))
         return type(self)(self.buckets.set(bucket, records + _record(key, index)), details)
 
     def rows(self, first: int, last: int) -> Iterator[ResultRow | None]:
@@ -89,16 +89,16 @@ class ResultTable(msgspec.Struct, frozen=True):
         window = max((last + 1 - first) * _SORT_BATCH // max(held, _SORT_BATCH), 1)
         for start in range(first, last + 1, window):
             end = min(start + window, last + 1)
-            found: dict[int, list[tuple[str, TxResult]]] = {}
+            by_index: dict[int, list[tuple[str, TxResult]]] = {}
             for number, records in enumerate(self.buckets.values()):
                 for offset in range(_first_offset(records, start), _first_offset(records, end), _RECORD):
                     index = _index(records, offset)
                     key = records[offset : offset + _KEY]
-                    found.setdefault(index, []).append(self.details.get(key) or (key.decode(), index))
+                    by_index.setdefault(index, []).append(self.details.get(key) or (key.decode(), index))
                 if number % _BUCKETS_PER_YIELD == 0:
                     yield None
-            for index in sorted(found):
-                yield index, found[index]
+            for index in sorted(by_index):
+                yield index, by_index[index]
 
 
 def _key(tx_id: str) -> bytes:
@@ -114,8 +114,8 @@ def _record(key: bytes, index: int) -> bytes:
     return key + index.to_bytes(8, "big")
 
 
-def _needs_details(key: bytes, tx_id: str, index: int, answer: TxResult) -> bool:
-    return answer != index or key != tx_id.encode()
+def _needs_details(key: bytes, tx_id: str, index: int, result: TxResult) -> bool:
+    return result != index or key != tx_id.encode()
 
 
 def _index(records: bytes, offset: int) -> int:
@@ -124,8 +124,8 @@ def _index(records: bytes, offset: int) -> int:
 
 def _first_offset(records: bytes, index: int) -> int:
     """Return the byte offset of the first record whose log index is at least `index`."""
-    places = range(0, len(records), _RECORD)
-    return bisect_left(places, index, key=lambda offset: _index(records, offset)) * _RECORD
+    offsets = range(0, len(records), _RECORD)
+    return bisect_left(offsets, index, key=lambda offset: _index(records, offset)) * _RECORD
 
 
 def _keys(records: bytes) -> list[bytes]:

@@ -69,8 +69,8 @@ class State(msgspec.Struct, frozen=True):
 
     def group(self, table: str, group: str) -> Map[str, RawRecord]:
         """Return all records in a group by name, or an empty map if the group does not exist."""
-        found = self._group(table, group)
-        return found.documents if found else _EMPTY_GROUP
+        documents = self._group(table, group)
+        return documents.documents if documents else _EMPTY_GROUP
 
     def groups(self, table: str) -> Iterable[str]:
         """Return the names of a table's non-empty groups, in arbitrary order."""
@@ -78,8 +78,8 @@ class State(msgspec.Struct, frozen=True):
 
     def group_revision(self, table: str, group: str) -> int:
         """Return the log index of the last put or delete in a group, or 0 if there was none."""
-        found = self._group(table, group)
-        return found.revision if found else 0
+        documents = self._group(table, group)
+        return documents.revision if documents else 0
 
     def _group(self, table: str, group: str) -> Group | None:
         groups = self.tables.get(table)
@@ -104,8 +104,8 @@ class State(msgspec.Struct, frozen=True):
 
     def outcome(self, tx_id: str) -> Outcome | None:
         """Return the outcome of the transaction with the given ID, or None if it is unknown or no longer retained."""
-        answer = self.answers.get(tx_id, self.oldest_result_index)
-        return None if answer is None else outcome_of(answer)
+        result = self.answers.get(tx_id, self.oldest_result_index)
+        return None if result is None else outcome_of(result)
 
     def sweep(self, before: int) -> Self:
         """Drop empty groups that were last modified before log index `before`.
@@ -131,15 +131,15 @@ class State(msgspec.Struct, frozen=True):
                 }
                 for table, groups in self.tables.items()
             },
-            "answers": {tx_id: answer for _, answers in rows for tx_id, answer in answers},
-            "answered": [[index, sorted(tx_id for tx_id, _ in answers)] for index, answers in rows],
+            "answers": {tx_id: result for _, results in rows for tx_id, result in results},
+            "answered": [[index, sorted(tx_id for tx_id, _ in results)] for index, results in rows],
         }
         return hashlib.sha256(msgspec.msgpack.encode(content, order="deterministic")).hexdigest()
 
 
-def outcome_of(answer: TxResult) -> Outcome:
+def outcome_of(result: TxResult) -> Outcome:
     """Convert a stored transaction result to an `Outcome`."""
-    return Committed(answer) if isinstance(answer, int) else answer
+    return Committed(result) if isinstance(result, int) else result
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,29 +161,29 @@ class ApplyResult:
 def apply(state: State, index: int, transactions: Sequence[Transaction]) -> ApplyResult:
     """Apply the transactions of the log entry at `index`, which must be greater than `state.index`."""
     state = _advance(state, index)
-    answers, first = state.answers, state.oldest_result_index
+    results, first = state.answers, state.oldest_result_index
     outcomes: list[Outcome] = []
     keys: dict[Key, None] = {}
     events: list[Event] = []
     replaced: list[Replaced] = []
     at = 0.0
-    for place, transaction in enumerate(transactions):
-        known = answers.get(transaction.id, first)
+    for position, transaction in enumerate(transactions):
+        known = results.get(transaction.id, first)
         if known is not None:
             outcomes.append(outcome_of(known))
             continue
         outcome = _check_preconditions(state, index, transaction)
         if isinstance(outcome, Committed):
-            replaced.append((place, tuple(_value(state, write) for write in transaction.writes)))
+            replaced.append((position, tuple(_value(state, write) for write in transaction.writes)))
             at = max(at, transaction.at)
             state = _write(state, index, transaction)
             keys.update(((write.table, write.group, write.name), None) for write in transaction.writes)
             events.extend(transaction.attributed_events)
         if not isinstance(outcome, Expired):
-            answer = outcome.index if isinstance(outcome, Committed) else outcome
-            answers = answers.add(transaction.id, index, answer, first)
+            result = outcome.index if isinstance(outcome, Committed) else outcome
+            results = results.add(transaction.id, index, result, first)
         outcomes.append(outcome)
-    state = replace(state, answers=answers)
+    state = replace(state, answers=results)
     return ApplyResult(state, tuple(outcomes), tuple(keys), tuple(events), tuple(replaced), at)
 
 

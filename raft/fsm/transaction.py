@@ -120,15 +120,15 @@ class Expired(msgspec.Struct, frozen=True, tag="expired", tag_field="kind"):
 Outcome = Committed | Conflict | Expired
 
 
-def new_id(born: int, seed: str = "") -> str:
-    """Generate a transaction ID that embeds `born`, the applied log index when it was created.
+def new_id(created_index: int, seed: str = "") -> str:
+    """Generate a transaction ID that embeds `created_index`, the applied log index when it was created.
 
-    The ID is a version 8 UUID that starts with `born`. A retry therefore carries the original index, from which the
-    state machine can tell if it is too old to deduplicate. A non-empty `seed` makes the ID deterministic.
+    The ID is a version 8 UUID that starts with `created_index`. A retry therefore carries the original index, from
+    which the state machine can tell if it is too old to deduplicate. A non-empty `seed` makes the ID deterministic.
     """
     random_bits = int.from_bytes(hashlib.sha256(seed.encode()).digest()[:10] if seed else os.urandom(10))
     version_and_variant = 0xF << 76 | 0b11 << 62
-    return str(uuid.UUID(int=born << 80 | random_bits & ~version_and_variant | 8 << 76 | 0b10 << 62))
+    return str(uuid.UUID(int=created_index << 80 | random_bits & ~version_and_variant | 8 << 76 | 0b10 << 62))
 
 
 def creation_index(id: str) -> int:

@@ -98,8 +98,8 @@ class SnapshotManager:
 
     def _is_due(self) -> bool:
         grown = self._core.applied - self._attempted
-        enough = max(self.limits.snapshot_bytes, self._size)
-        return grown >= self.limits.snapshot_entries or (grown > 0 and self._applied >= enough)
+        threshold = max(self.limits.snapshot_bytes, self._size)
+        return grown >= self.limits.snapshot_entries or (grown > 0 and self._applied >= threshold)
 
     def _write(self) -> None:
         index, state = self._core.applied, self._state()
@@ -130,12 +130,14 @@ class SnapshotManager:
         Enough entries are kept that slightly lagging followers need no snapshot, and that a follower receiving an older
         snapshot does not need a second one.
         """
-        awaited = index if "the_log_waits" in self._disabled_checks else min(self.sender.in_use, default=index)
+        awaited = (
+            index if "retain_log_for_transfer" in self._disabled_checks else min(self.sender.in_use, default=index)
+        )
         kept = size = 0
         for command, at, _ in reversed(self._journal.entries(self._journal.base + 1, index)):
             kept, size = kept + 1, size + len(command)
-            enough = kept > self.limits.trail_entries or size > self.limits.trail_bytes
-            if enough and (at <= awaited or size > self.limits.awaited_bytes):
+            is_over_limit = kept > self.limits.trail_entries or size > self.limits.trail_bytes
+            if is_over_limit and (at <= awaited or size > self.limits.awaited_bytes):
                 return at
         return self._journal.base
 

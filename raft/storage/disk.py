@@ -139,10 +139,10 @@ class Directory:
     @property
     def free(self) -> int:
         """Bytes that this process can still write to the file system, or `sys.maxsize` if it reports no size."""
-        found = os.statvfs(self._directory)
+        statvfs = os.statvfs(self._directory)
         # ext4 reports these blocks as free but withholds them even from root.
-        withheld = min(4096, found.f_blocks // 50)
-        return max(found.f_bavail, found.f_bfree - withheld) * found.f_frsize if found.f_blocks else sys.maxsize
+        withheld = min(4096, statvfs.f_blocks // 50)
+        return max(statvfs.f_bavail, statvfs.f_bfree - withheld) * statvfs.f_frsize if statvfs.f_blocks else sys.maxsize
 
     def names(self) -> list[str]:
         # Use a new descriptor: threads that share one also share its offset, and would miss or repeat names.

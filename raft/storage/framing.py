@@ -43,8 +43,10 @@ def payload_at(data: bytes, offset: int) -> bytes | None:
         return None
     magic, length, checksum = _HEADER.unpack_from(data, offset)
     payload = data[offset + _HEADER.size : offset + _HEADER.size + length]
-    whole = magic == MAGIC and len(payload) == length > 0 and (zlib.crc32(payload) == checksum or not verify_checksums)
-    return payload if whole else None
+    is_complete = (
+        magic == MAGIC and len(payload) == length > 0 and (zlib.crc32(payload) == checksum or not verify_checksums)
+    )
+    return payload if is_complete else None
 
 
 def payloads(data: bytes) -> Iterator[tuple[int, bytes]]:
@@ -82,10 +84,16 @@ def _has_corrupt_header(data: bytes, offset: int) -> bool:
     Such a frame was synced, so it is corrupt rather than torn.
     """
     magic, length, checksum = _HEADER.unpack_from(data, offset)
-    wrong = int.from_bytes(magic) ^ int.from_bytes(MAGIC)
+    flipped_bits = int.from_bytes(magic) ^ int.from_bytes(MAGIC)
     payload = memoryview(data)[offset + _HEADER.size :]
-    lengths = [length ^ 1 << bit for bit in range(32)] if wrong == 0 else [length] if wrong.bit_count() == 1 else []
-    return any(zlib.crc32(payload[:one]) == checksum for one in lengths if 0 < one <= len(payload))
+    lengths = (
+        [length ^ 1 << bit for bit in range(32)]
+        if flipped_bits == 0
+        else [length]
+        if flipped_bits.bit_count() == 1
+        else []
+    )
+    return any(zlib.crc32(payload[:length]) == checksum for length in lengths if 0 < length <= len(payload))
 
 
 def _lacks_sector(data: bytes, offset: int) -> bool:

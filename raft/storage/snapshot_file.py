@@ -125,7 +125,7 @@ def _group_rows(state: State) -> Iterator[GroupRow]:
     for table, groups in state.tables.items():
         for name, group in groups.items():
             documents = iter(group.documents.items())
-            while part := [(key, found.value, found.revision) for key, found in islice(documents, SLICE)]:
+            while part := [(key, document.value, document.revision) for key, document in islice(documents, SLICE)]:
                 yield table, name, group.revision, part
             if not group.documents:
                 yield table, name, group.revision, []

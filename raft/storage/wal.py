@@ -43,7 +43,7 @@ class WriteAheadLog:
         self._disk = disk
         self._starts: list[tuple[str, int]] = []  # Each segment's name and the committed index at which it starts.
         self._tail: FileAppender
-        self._found: tuple[int, bytes] | None = None  # Offset and bytes of the last record read at startup.
+        self._last_record: tuple[int, bytes] | None = None  # Offset and bytes of the last record read at startup.
 
     @classmethod
     def create(cls, disk: Disk, head: SegmentHeader) -> "WriteAheadLog":
@@ -60,9 +60,9 @@ class WriteAheadLog:
         Raises:
             OSError: The write failed. The same batch can be retried.
         """
-        if self._found is not None:
-            self._disk.rewrite_and_sync(self._tail.name, *self._found)
-            self._found = None
+        if self._last_record is not None:
+            self._disk.rewrite_and_sync(self._tail.name, *self._last_record)
+            self._last_record = None
         if batch.begins is not None:
             self._tail.trim()
             self._disk.release(self._tail.name)
@@ -140,7 +140,7 @@ def load(disk: Disk, limit: int = SEGMENT_LIMIT) -> tuple[RaftLog, WriteAheadLog
         segments._starts.append((name, head.index))
     assert journal is not None
     segments._tail = FileAppender(disk, names[-1], ends[-1], torn=ends[-1] < len(data))
-    segments._found = ends[-2], data[ends[-2] : ends[-1]]
+    segments._last_record = ends[-2], data[ends[-2] : ends[-1]]
     journal.segment_size = ends[-1]
     return journal, segments
 

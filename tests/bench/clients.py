@@ -33,14 +33,14 @@ class Record:
 
     def measure(self, kind: str, ask: Callable[[], Any]) -> Any:
         """Send a request and record its latency. On failure, count the error message and return None."""
-        began = time.monotonic()
+        started = time.monotonic()
         try:
-            answer = ask()
+            response = ask()
         except (OSError, Refused) as error:
             self._errors[f"{kind}: {type(error).__name__} {error}"[:160]] += 1
             return None
-        self._seconds.setdefault(kind, []).append(time.monotonic() - began)
-        return answer
+        self._seconds.setdefault(kind, []).append(time.monotonic() - started)
+        return response
 
     def summary(self) -> dict[str, Any]:
         return {"rows": {kind: _row(values) for kind, values in self._seconds.items()}, "errors": dict(self._errors)}
@@ -90,10 +90,10 @@ class Client:
                 length = int(line.split(b":")[1])
         if not status:
             raise ConnectionResetError("closed without an answer")
-        answer = self._file.read(length)
+        response = self._file.read(length)
         if int(status.split()[1]) >= 400:
-            raise Refused(json.loads(answer)["error"])
-        return answer
+            raise Refused(json.loads(response)["error"])
+        return response
 
 
 def create(end: float, sockets: Sequence[str], count: int) -> dict[str, Any]:
@@ -124,7 +124,7 @@ def connect(end: float, addresses: Sequence[str], pair: str, rate: float) -> dic
     """Open `rate` TLS connections per second, each for one GET, on a fixed schedule."""
     record, context = Record(), _context(pair)
     schedule = itertools.count()
-    began = time.time()
+    started = time.time()
 
     def once() -> None:
         host, port = random.choice(addresses).split(":")
@@ -134,7 +134,7 @@ def connect(end: float, addresses: Sequence[str], pair: str, rate: float) -> dic
                 raise Refused("not 200")
 
     def run() -> None:
-        while (due := began + next(schedule) / rate) < end:
+        while (due := started + next(schedule) / rate) < end:
             time.sleep(max(0.0, due - time.time()))
             record.measure("connect", once)
 
@@ -165,9 +165,9 @@ def upload(address: str, pair: str, image: str) -> dict[str, Any]:
         with Path(image).open("rb") as file:
             length = {"Content-Length": str(Path(image).stat().st_size)}
             client.request("POST", "/1.0/images", file, length)
-            answer = client.getresponse()
-            envelope = json.loads(answer.read())
-        if answer.status >= 400:
+            response = client.getresponse()
+            envelope = json.loads(response.read())
+        if response.status >= 400:
             raise Refused(envelope["error"])
         client.request("GET", f"{envelope['operation']}/wait")
         done = json.loads(client.getresponse().read())["metadata"]

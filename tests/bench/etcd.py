@@ -42,13 +42,13 @@ class Etcd:
 
         def find() -> int | None:
             for place, port in enumerate(self.client_ports):
-                shown = _ask(port, "/v3/maintenance/status")
-                if shown.get("leader") == shown["header"]["member_id"]:
+                info = _ask(port, "/v3/maintenance/status")
+                if info.get("leader") == info["header"]["member_id"]:
                     return place + 1
             return None
 
-        found: int = within(30, "etcd has a leader", find)
-        return found - 1
+        result: int = within(30, "etcd has a leader", find)
+        return result - 1
 
     def stop(self) -> None:
         for process in self._processes:
@@ -87,8 +87,8 @@ class _Gateway:
     def receive(self) -> float | None:
         """Read from the socket and return the request's latency in seconds once the response is complete."""
         self._data += self.socket.recv(65536)
-        head, found, body = self._data.partition(b"\r\n\r\n")
-        if not found or len(body) < int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0]):
+        head, result, body = self._data.partition(b"\r\n\r\n")
+        if not result or len(body) < int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0]):
             return None
         assert head.startswith(b"HTTP/1.1 200"), self._data
         self._data = b""
@@ -138,10 +138,10 @@ async def _measure_grpc(port: int, clients: int, seconds: float, size: int) -> l
 
         async def write(client: int) -> None:
             number = 0
-            while (began := time.perf_counter()) < until:
+            while (started := time.perf_counter()) < until:
                 key = f"bench/{client}-{number % KEYS}".encode()
                 await put(_field(1, key) + _field(2, randbytes(size)))
-                took.append(time.perf_counter() - began)
+                took.append(time.perf_counter() - started)
                 number += 1
 
         await asyncio.gather(*(write(client) for client in range(clients)))

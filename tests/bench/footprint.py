@@ -23,7 +23,7 @@ class Footprint:
     def pss(self) -> float:
         """Return the proportional set size in MiB."""
         lines = [Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines() for pid in self.processes]
-        return sum(int(line.split()[1]) for found in lines for line in found if line.startswith("Pss:")) / 1024
+        return sum(int(line.split()[1]) for result in lines for line in result if line.startswith("Pss:")) / 1024
 
     def cpu(self) -> float:
         """Return the mean CPU use since this object was created, where 1.0 is one full CPU."""

@@ -60,10 +60,10 @@ def _run(cluster: Cluster, directory: Path, options: argparse.Namespace) -> int:
     _furnish(cluster, directory, options)
     before, lateness = [member.get("/internal/cluster/status") for member in cluster.members], _lateness(cluster)
     footprints = [Footprint(member.process.pid) for member in cluster.members if member.process]
-    began = time.time()
-    processes = [_start(cluster, kind, wanted) for kind, wanted in _clients(cluster, directory, options, began)]
+    started = time.time()
+    processes = [_start(cluster, kind, wanted) for kind, wanted in _clients(cluster, directory, options, started)]
     seen = [json.loads(process.communicate()[0] or "{}") for process in processes]
-    print(f"{time.time() - began:.0f} s, load average {os.getloadavg()[0]:.1f}")
+    print(f"{time.time() - started:.0f} s, load average {os.getloadavg()[0]:.1f}")
     _show(seen)
     for member, old, footprint in zip(cluster.members, before, footprints, strict=True):
         term = member.get("/internal/cluster/status")["store"]["term"]
@@ -132,13 +132,13 @@ def _show_lateness(cluster: Cluster, before: list[list[int]]) -> bool:
     """Print the event-loop lag of Raft steps and return whether p99.9 exceeds the limit on any member."""
     late = False
     for member, old in zip(cluster.members, before, strict=True):
-        shown = member.get("/internal/cluster/status")["lateness"]
-        counts = [new - was for new, was in zip(shown["counts"], old, strict=True)]
-        bounds = [1000 * bound for bound in shown["bounds"]] + [float("inf")]
-        found = {quantile: _quantile(counts, bounds, quantile) for quantile in (0.5, 0.99, 0.999, 1.0)}
-        words = ", ".join(f"{'max' if q == 1 else f'p{100 * q:g}'} {value:.1f}" for q, value in found.items())
+        info = member.get("/internal/cluster/status")["lateness"]
+        counts = [new - was for new, was in zip(info["counts"], old, strict=True)]
+        bounds = [1000 * bound for bound in info["bounds"]] + [float("inf")]
+        result = {quantile: _quantile(counts, bounds, quantile) for quantile in (0.5, 0.99, 0.999, 1.0)}
+        words = ", ".join(f"{'max' if q == 1 else f'p{100 * q:g}'} {value:.1f}" for q, value in result.items())
         print(f"{member.name}: lateness of {sum(counts)} steps in ms: {words}")
-        late = late or found[0.999] > LIMIT_MS
+        late = late or result[0.999] > LIMIT_MS
     return late
 
 
@@ -159,8 +159,8 @@ def _lost(cluster: Cluster, seen: list[dict[str, Any]]) -> set[str]:
     lost = set()
     for member in cluster.members:
         listed = within(10, "profiles are listed", partial(member.get, "/1.0/profiles"))
-        found = {url.rsplit("/", 1)[1] for url in listed}
-        lost |= (alive - found) | (gone & found)
+        result = {url.rsplit("/", 1)[1] for url in listed}
+        lost |= (alive - result) | (gone & result)
     return lost
 
 

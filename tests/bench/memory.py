@@ -58,11 +58,11 @@ def _run(cluster: Cluster, minutes: int, rate: float) -> int:
 
 def _write(member: Daemon, seconds: float, rate: float) -> None:
     """Write sequentially at `rate` per second, or as fast as the member allows if that is slower."""
-    began, number = time.monotonic(), 0
-    while (due := began + number / rate) < began + seconds and time.monotonic() < began + seconds:
+    started, number = time.monotonic(), 0
+    while (due := started + number / rate) < started + seconds and time.monotonic() < started + seconds:
         time.sleep(max(0.0, due - time.monotonic()))
         number += 1
-        member.patch(f"/1.0/profiles/p{number % KEYS}", {"description": f"{began}-{number}"})
+        member.patch(f"/1.0/profiles/p{number % KEYS}", {"description": f"{started}-{number}"})
 
 
 def _growth(sizes: list[float]) -> float:

@@ -30,16 +30,16 @@ def main() -> int:
     cluster = Cluster(directory, 2, f"lg{os.getpid():x}", "10.91.0")
     try:
         _join(cluster.start())
-        found: dict[str, list[tuple[float, ...]]] = {way: [] for way in POOLS}
+        result: dict[str, list[tuple[float, ...]]] = {way: [] for way in POOLS}
         for _ in range(options.rounds):
             for way, driver in POOLS.items():
-                found[way].append(_measure(cluster, driver, (options.size << 20) // FILE))
+                result[way].append(_measure(cluster, driver, (options.size << 20) // FILE))
         cluster.form(storage_pools=[{"name": "to", "driver": "btrfs"}])
         for _ in range(options.rounds):
             for way, figures in _move(cluster, (options.size << 20) // FILE).items():
-                found.setdefault(way, []).append(figures)
+                result.setdefault(way, []).append(figures)
         print("| way | seconds | MiB sent | MiB taken there |\n|---|---|---|---|")
-        for way, rounds in found.items():
+        for way, rounds in result.items():
             seconds, sent, taken = (median(column) for column in zip(*rounds, strict=True))
             print(f"| {way} | {seconds:.1f} | {sent / (1 << 20):.0f} | {taken / (1 << 20):.0f} |")
         return 0
@@ -76,11 +76,11 @@ def _move(cluster: Cluster, files: int) -> dict[str, tuple[float, ...]]:
     one, other = cluster.members
     one.lxc("init", "bb", "c", "--storage", "to", "--target", one.name)
     _fill(one, files)
-    there = _timed(cluster, other, "move", "c", "--target", other.name)
+    present = _timed(cluster, other, "move", "c", "--target", other.name)
     _write(one, 0)
     back = _timed(cluster, one, "move", "c", "--target", one.name)
     one.lxc("delete", "c")
-    return {"move to a member": there, f"move back, {FILE >> 20} MiB changed": back}
+    return {"move to a member": present, f"move back, {FILE >> 20} MiB changed": back}
 
 
 def _fill(server: Daemon, files: int) -> None:
@@ -95,9 +95,9 @@ def _fill(server: Daemon, files: int) -> None:
 
 def _timed(cluster: Cluster, target: Daemon, *words: str) -> tuple[float, ...]:
     """Run an `lxc` command and return its duration in seconds, the bytes sent and the bytes used on the target."""
-    before, began = cluster.switch.bytes_transferred(1), time.monotonic()
+    before, started = cluster.switch.bytes_transferred(1), time.monotonic()
     cluster[1].lxc(*words, timeout=600)
-    seconds, sent = time.monotonic() - began, cluster.switch.bytes_transferred(1) - before
+    seconds, sent = time.monotonic() - started, cluster.switch.bytes_transferred(1) - before
     return seconds, sent, target.get("/1.0/storage-pools/to/resources")["space"]["used"]
 
 

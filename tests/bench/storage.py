@@ -130,9 +130,9 @@ def timed(work: Callable[[], object]) -> float:
     would cost LXD no disk I/O.
     """
     os.sync()
-    began = time.perf_counter()
+    started = time.perf_counter()
     work()
-    return (time.perf_counter() - began) * 1000
+    return (time.perf_counter() - started) * 1000
 
 
 def _show(times: Times) -> None:

@@ -58,8 +58,8 @@ class Store:
 
     def leader(self) -> int:
         """Wait for a leader and return its index among the members."""
-        found = lambda: [place + 1 for place in range(len(MEMBERS)) if self._ask(place, "leads")]  # noqa: E731
-        return int(within(30, "a leader is elected", found)[0]) - 1
+        result = lambda: [place + 1 for place in range(len(MEMBERS)) if self._ask(place, "leads")]  # noqa: E731
+        return int(within(30, "a leader is elected", result)[0]) - 1
 
     def measure(self, place: int, clients: int, seconds: float) -> list[float]:
         took: list[float] = self._ask(place, f"measure {clients} {seconds} {SIZE}")
@@ -93,11 +93,11 @@ def main() -> int:
 
 
 def _in_folder(scratch: str, measure: Callable[[Path], None]) -> None:
-    folder = Path(tempfile.mkdtemp(prefix="lxdn-store-", dir=scratch))
+    directory = Path(tempfile.mkdtemp(prefix="lxdn-store-", dir=scratch))
     try:
-        measure(folder)
+        measure(directory)
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def _measure_ours(folder: Path, seconds: float, results: Results) -> None:

@@ -91,14 +91,14 @@ class Member:
     async def _write(self, client: int, until: float, size: int, took: list[float]) -> None:
         """Commit writes in sequence and append the latency of each, in seconds, to `took`."""
         number = 0
-        while (began := trio.current_time()) < until:
+        while (started := trio.current_time()) < until:
             put = Put("bench", "", f"{client}-{number % KEYS}", randbytes(size))
             born, own = self._log.state.index, self._number
             change = Transaction(
                 id=str(uuid.uuid4()), born=born, level=1, author="", at=0.0, member=own, request="", writes=(put,)
             )
             await self._log.commit(change)
-            took.append(trio.current_time() - began)
+            took.append(trio.current_time() - started)
             number += 1
 
 

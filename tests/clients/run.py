@@ -52,13 +52,13 @@ def _form(cluster: Cluster) -> None:
 
 def _environment(name: str, package: str) -> Path:
     """Return the virtual environment of a client, creating it on first use."""
-    folder = KEPT / name
-    if not (folder / "done").exists():
-        shutil.rmtree(folder, ignore_errors=True)
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-        subprocess.run([folder / "bin/pip", "install", "--quiet", "pytest", package], check=True)
-        (folder / "done").touch()
-    return folder
+    directory = KEPT / name
+    if not (directory / "done").exists():
+        shutil.rmtree(directory, ignore_errors=True)
+        subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+        subprocess.run([directory / "bin/pip", "install", "--quiet", "pytest", package], check=True)
+        (directory / "done").touch()
+    return directory
 
 
 def _run(member: Daemon, home: Path, *argv: str | Path, cwd: Path) -> bool:
@@ -70,11 +70,11 @@ def _run(member: Daemon, home: Path, *argv: str | Path, cwd: Path) -> bool:
 
 def _pylxd(member: Daemon, directory: Path) -> bool:
     """Run pylxd's integration suite, which ships only in the source distribution."""
-    folder = _environment("pylxd", PYLXD)
-    source = folder / "source"
+    subdirectory = _environment("pylxd", PYLXD)
+    source = subdirectory / "source"
     if not list(source.glob("pylxd-*/integration")):
         options = ("--quiet", "--no-deps", "--no-binary=:all:", f"--dest={source}")
-        subprocess.run([folder / "bin/pip", "download", *options, PYLXD], check=True)
+        subprocess.run([subdirectory / "bin/pip", "download", *options, PYLXD], check=True)
         subprocess.run(["tar", "-xzf", next(source.glob("*.tar.gz")), "-C", source], check=True)
     home = directory / "home"
     config = home / "snap/lxd/common/config"
@@ -85,33 +85,42 @@ def _pylxd(member: Daemon, directory: Path) -> bool:
         shutil.copy(Path(member.environment["LXD_CONF"]) / name, config / name)
     suite = next(source.glob("pylxd-*/integration")).parent
     return _run(
-        member, home, folder / "bin/python", "-m", "pytest", "-q", "-rs", *_NOT_IN_CLUSTERS, "integration", cwd=suite
+        member,
+        home,
+        subdirectory / "bin/python",
+        "-m",
+        "pytest",
+        "-q",
+        "-rs",
+        *_NOT_IN_CLUSTERS,
+        "integration",
+        cwd=suite,
     )
 
 
 def _ansible(member: Daemon, directory: Path) -> bool:
     """Run the playbook twice. The playbook itself checks that the second run changes nothing."""
-    folder, home = _environment("ansible", ANSIBLE), directory / "ansible"
+    subdirectory, home = _environment("ansible", ANSIBLE), directory / "ansible"
     home.mkdir()
     image = member.call("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
     member.post("/1.0/images/aliases", {"name": "bb", "target": image})
     inventory = home / "own.lxd.yml"
     inventory.write_text(f"plugin: community.general.lxd\nurl: unix:{member.socket}\ntype_filter: container\n")
     play: list[str | Path] = [
-        folder / "bin/ansible-playbook",
+        subdirectory / "bin/ansible-playbook",
         ROOT / "tests/clients/playbook.yml",
         "-e",
         f"socket={member.socket}",
     ]
     first = _run(member, home, *play, "-e", "again=false", cwd=home)
     second = _run(member, home, *play, "-e", "again=true", cwd=home)
-    listed = [folder / "bin/ansible", "-i", inventory, "all", "--list-hosts"]
+    listed = [subdirectory / "bin/ansible", "-i", inventory, "all", "--list-hosts"]
     assert member.host is not None
-    shown = subprocess.run(
+    info = subprocess.run(
         [*member.host.enter, *map(str, listed)], env={**member.environment, "HOME": str(home)}, capture_output=True
     )
-    print(shown.stdout.decode(), shown.stderr.decode())
-    return first and second and b"from-ansible" in shown.stdout
+    print(info.stdout.decode(), info.stderr.decode())
+    return first and second and b"from-ansible" in info.stdout
 
 
 if __name__ == "__main__":

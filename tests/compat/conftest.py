@@ -16,11 +16,11 @@ def neighbours(directory: Path) -> Iterator[InteropPair]:
     """Both servers on one switch, each with a pool and a root disk in the default profile."""
     if find_lxd() is None:
         pytest.skip("LXD is not installed")
-    made = InteropPair(directory, f"lx{os.getpid():x}", "10.97.0")
+    created = InteropPair(directory, f"lx{os.getpid():x}", "10.97.0")
     try:
-        yield made.start()
+        yield created.start()
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture(scope="module")

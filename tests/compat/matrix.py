@@ -123,8 +123,8 @@ class Matrix:
         if not words:  # In relay mode, `lxc` downloads the whole image before it uploads.
             return "done all the same"
         differs, left = differences(was, goods.look(source)), _left(target, before)
-        found = [f"the source differs: {differs}"] * bool(differs) + [f"left: {', '.join(left)}"] * bool(left)
-        return "; ".join([*(found or ["nothing left, the source as it was"]), f"again: {self._copy(way, goods)}"])
+        result = [f"the source differs: {differs}"] * bool(differs) + [f"left: {', '.join(left)}"] * bool(left)
+        return "; ".join([*(result or ["nothing left, the source as it was"]), f"again: {self._copy(way, goods)}"])
 
 
 def _odd(tree: Tree) -> Tree:
@@ -134,8 +134,8 @@ def _odd(tree: Tree) -> Tree:
 
 def _kept(server: Daemon) -> set[str]:
     """Return all volumes and image files on a server."""
-    folders = (server.directory / "images", *(server.directory / "storage-pools/default").iterdir())
-    return {str(path.relative_to(server.directory)) for folder in folders for path in folder.iterdir()}
+    directories = (server.directory / "images", *(server.directory / "storage-pools/default").iterdir())
+    return {str(path.relative_to(server.directory)) for directory in directories for path in directory.iterdir()}
 
 
 def _left(server: Daemon, before: set[str]) -> list[str]:
@@ -163,18 +163,18 @@ def _run_all(matrix: Matrix, chosen: list[Scenario]) -> int:
 def main(words: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Clean up on SIGTERM too.
     chosen = [way for way in scenarios() if set(words) <= set(str(way).split())]
-    folder = Path(tempfile.mkdtemp(prefix="lxd-node-matrix-"))
-    folder.chmod(0o711)
-    neighbours = InteropPair(folder, f"lm{os.getpid():x}", "10.97.2")
-    (folder / "bb.tar.gz").write_bytes(unified(assemble(find_busybox())))
+    directory = Path(tempfile.mkdtemp(prefix="lxd-node-matrix-"))
+    directory.chmod(0o711)
+    neighbours = InteropPair(directory, f"lm{os.getpid():x}", "10.97.2")
+    (directory / "bb.tar.gz").write_bytes(unified(assemble(find_busybox())))
     try:
         neighbours.start()
         for server in neighbours.servers.values():
-            server.lxc("image", "import", f"{folder}/bb.tar.gz", "--alias", "bb")
+            server.lxc("image", "import", f"{directory}/bb.tar.gz", "--alias", "bb")
         return 1 if _run_all(Matrix(neighbours), chosen) else 0
     finally:
         neighbours.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -31,12 +31,12 @@ VERSIONS = sorted(path for path in Path(__file__).parent.iterdir() if (path / "r
 
 def tables() -> dict[str, Table[Any]]:
     """Return every database table that the daemon declares."""
-    found: dict[str, Table[Any]] = {}
+    result: dict[str, Table[Any]] = {}
     for module in pkgutil.walk_packages(lxdnode.node.__path__, "lxdnode.node."):
         if module.name.endswith((".records", ".tables")):
             values = vars(importlib.import_module(module.name)).values()
-            found |= {value.name: value for value in values if isinstance(value, Table)}
-    return found
+            result |= {value.name: value for value in values if isinstance(value, Table)}
+    return result
 
 
 def read_all(state: State) -> set[str]:
@@ -68,32 +68,32 @@ def test_history_is_complete(version: Path) -> None:
     contents = recovery.read(version / "raft")
     assert contents.disk is not None and next(history_files.read_oldest_first(contents.disk, 0))
     wanted = parse_query({"since": "0"}, View(contents.state))
-    found = find(contents.disk, wanted, [list(contents.tail)])
-    assert found.gaps == []
-    assert (found.entries[0].index, found.entries[-1].index) == (2, contents.position.index)
-    last = {change.key: change.after for row in found.entries for change in row.changes}
+    result = find(contents.disk, wanted, [list(contents.tail)])
+    assert result.gaps == []
+    assert (result.entries[0].index, result.entries[-1].index) == (2, contents.position.index)
+    last = {change.key: change.after for row in result.entries for change in row.changes}
     for table in contents.state.tables:
         for group in contents.state.groups(table):
             for name, document in contents.state.group(table, group).items():
-                shown = last[f"{table}/{group}/{name}"]
-                assert shown in (HIDDEN, msgspec.msgpack.decode(document.value))
+                info = last[f"{table}/{group}/{name}"]
+                assert info in (HIDDEN, msgspec.msgpack.decode(document.value))
 
 
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
 async def test_old_raft_log_accepts_new_commits(version: Path, tmp_path: Path) -> None:
     shutil.copytree(version / "raft", tmp_path / "raft")
     contents = recovery.read(tmp_path / "raft")
-    draft = Tx(contents.state)
-    for _id, member in list(draft.all(MEMBERS)):
+    tx = Tx(contents.state)
+    for _id, member in list(tx.all(MEMBERS)):
         alone = msgspec.structs.replace(member, voter=member.number == contents.identity.member)
-        draft.put(MEMBERS, str(member.number), alone)
-    change = draft.transaction("test", "alone", contents.identity.member)
+        tx.put(MEMBERS, str(member.number), alone)
+    change = tx.transaction("test", "alone", contents.identity.member)
     recovery.start_new_epoch(tmp_path / "new", contents, contents.identity.epoch + 1, change)
     async with trio.open_nursery() as nursery:
         log = RaftNode.open(tmp_path / "new")
         await nursery.start(log.run)
-        draft = Tx(log.state)
-        profile_db.replace(draft, "web", "changed by this version", {"user.b": "2"}, {})
-        await log.commit(draft.transaction("test", "change", 1))
+        tx = Tx(log.state)
+        profile_db.replace(tx, "web", "changed by this version", {"user.b": "2"}, {})
+        await log.commit(tx.transaction("test", "change", 1))
         assert View(log.state).get_by_name(PROFILES, "web")[1].description == "changed by this version"
         nursery.cancel_scope.cancel()

@@ -78,14 +78,14 @@ def optimized(peers: dict[str, Daemon], tmp_path_factory: pytest.TempPathFactory
 
     The marker file reads 0 and 1 in its two snapshots and 2 in the container. All three share 16 MiB of data.
     """
-    lxd, folder = peers["lxd"], tmp_path_factory.mktemp("streams")
+    lxd, directory = peers["lxd"], tmp_path_factory.mktemp("streams")
     lxd.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     lxd.lxc("init", "bb", "streams", "--storage", "fast")
-    (folder / "large").write_bytes(os.urandom(_LARGE))
-    lxd.lxc("file", "push", f"{folder}/large", "streams/root/large")
-    _create_marked_snapshots(lxd, "streams", folder / "mark")
-    lxd.lxc("export", "streams", f"{folder}/backup", "--optimized-storage")
-    yield folder / "backup"
+    (directory / "large").write_bytes(os.urandom(_LARGE))
+    lxd.lxc("file", "push", f"{directory}/large", "streams/root/large")
+    _create_marked_snapshots(lxd, "streams", directory / "mark")
+    lxd.lxc("export", "streams", f"{directory}/backup", "--optimized-storage")
+    yield directory / "backup"
     lxd.lxc("delete", "streams")
     lxd.lxc("storage", "delete", "fast")
 

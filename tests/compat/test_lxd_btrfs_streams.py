@@ -35,8 +35,8 @@ def pools(peers: dict[str, Daemon]) -> Iterator[None]:
 
 def used(server: Daemon) -> int:
     """Return the number of bytes used in the pool."""
-    found: dict[str, dict[str, int]] = server.get("/1.0/storage-pools/fast/resources")
-    return found["space"]["used"]
+    result: dict[str, dict[str, int]] = server.get("/1.0/storage-pools/fast/resources")
+    return result["space"]["used"]
 
 
 def read(server: Daemon, name: str) -> bytes:
@@ -46,7 +46,7 @@ def read(server: Daemon, name: str) -> bytes:
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 @pytest.mark.parametrize("runs", [False, True], ids=["stopped", "running"])
 def test_snapshots_share_data_on_target(peers: dict[str, Daemon], source: str, target: str, runs: bool) -> None:
-    here, there, client = peers[source], peers[target], peers["lxd-node"]
+    here, present, client = peers[source], peers[target], peers["lxd-node"]
     here.lxc("init", "bb", "c", "--storage", "fast")
     here.call("POST", "/1.0/containers/c/files?path=/root/large", LARGE)
     for number in range(3):
@@ -55,18 +55,18 @@ def test_snapshots_share_data_on_target(peers: dict[str, Daemon], source: str, t
     here.call("POST", "/1.0/containers/c/files?path=/root/count", b"now")
     if runs:
         here.lxc("start", "c")
-    before = used(there)
+    before = used(present)
     client.lxc("copy", f"{source}:c", f"{target}:c", "--stateless", "--storage", "fast")
     try:
-        assert len(LARGE) < used(there) - before < 2 * len(LARGE)
-        assert read(there, "c") == b"now"
-        assert there.request("GET", "/1.0/containers/c/files?path=/root/large")[2] == LARGE
+        assert len(LARGE) < used(present) - before < 2 * len(LARGE)
+        assert read(present, "c") == b"now"
+        assert present.request("GET", "/1.0/containers/c/files?path=/root/large")[2] == LARGE
         for number in range(3):
-            there.lxc("restore", "c", f"s{number}")
-            assert read(there, "c") == str(number).encode()
-        there.lxc("start", "c")
+            present.lxc("restore", "c", f"s{number}")
+            assert read(present, "c") == str(number).encode()
+        present.lxc("start", "c")
     finally:
-        for server in (here, there):
+        for server in (here, present):
             server.lxc("delete", "--force", "c")
 
 
@@ -85,7 +85,7 @@ def test_nested_subvolumes_are_preserved(
     peers: dict[str, Daemon], tmp_path: Path, source: str, target: str, way: str
 ) -> None:
     """Docker, for example, creates such subvolumes inside a container."""
-    here, there = peers[source], peers[target]
+    here, present = peers[source], peers[target]
     here.lxc("launch", "bb", "c", "--storage", "fast")
     try:
         here.lxc("snapshot", "c", "without")
@@ -93,21 +93,21 @@ def test_nested_subvolumes_are_preserved(
         (volumes(here)[0] / "rootfs/a/large").write_bytes(LARGE)
         here.lxc("snapshot", "c", "s")
         here.lxc("stop", "--force", "c")
-        before = used(there)
+        before = used(present)
         if way == "copy":
             peers["lxd-node"].lxc("copy", f"{source}:c", f"{target}:c", "--storage", "fast")
         else:
             here.lxc("export", "c", f"{tmp_path}/backup", "--optimized-storage", "--compression", "none")
-            there.lxc("import", f"{tmp_path}/backup")
-        assert [subvolume_layout(volume) for volume in volumes(there)] == [NESTED, NESTED]
-        assert len(LARGE) < used(there) - before < 2 * len(LARGE)
+            present.lxc("import", f"{tmp_path}/backup")
+        assert [subvolume_layout(volume) for volume in volumes(present)] == [NESTED, NESTED]
+        assert len(LARGE) < used(present) - before < 2 * len(LARGE)
         if (target, way) == ("lxd", "copy"):  # LXD cannot shift a read-only subvolume that it has received.
-            there.lxc("config", "set", "c", "security.privileged", "true")
-        there.lxc("start", "c")
-        assert there.lxc("exec", "-T", "c", "--", "stat", "-c", "%u", "/a/x-y/b/file").stdout == b"0\n"
-        assert subvolume_layout(volumes(there)[0]) == NESTED
+            present.lxc("config", "set", "c", "security.privileged", "true")
+        present.lxc("start", "c")
+        assert present.lxc("exec", "-T", "c", "--", "stat", "-c", "%u", "/a/x-y/b/file").stdout == b"0\n"
+        assert subvolume_layout(volumes(present)[0]) == NESTED
     finally:
-        for server in (here, there):
+        for server in (here, present):
             server.lxc("delete", "--force", "c", check=False)
 
 

@@ -26,13 +26,13 @@ def test_image_is_downloaded(neighbours: InteropPair, tmp_path: Path, source: st
     public = [] if kind == "private" else ["--public"]
     one.lxc("image", "import", *map(str, files), "--alias", "bb", "note=x", *public)
     fingerprint = one.get(f"{IMAGES}/aliases/bb")["target"]
-    told = one.get("/1.0")["environment"]
+    reported = one.get("/1.0")["environment"]
     wanted = {
         "type": "image",
         "mode": "pull",
         "protocol": "lxd",
-        "server": f"https://{told['addresses'][0]}",
-        "certificate": told["certificate"],
+        "server": f"https://{reported['addresses'][0]}",
+        "certificate": reported["certificate"],
         "alias": "bb",
     }
     if kind == "private":
@@ -42,10 +42,10 @@ def test_image_is_downloaded(neighbours: InteropPair, tmp_path: Path, source: st
         secret = json.loads(body)["metadata"]["metadata"]["secret"]
         wanted |= {"alias": "", "fingerprint": fingerprint, "secret": secret}
     assert other.post(IMAGES, {"source": wanted})["metadata"]["fingerprint"] == fingerprint
-    shown, here = other.get(f"{IMAGES}/{fingerprint}"), one.get(f"{IMAGES}/{fingerprint}")
+    info, here = other.get(f"{IMAGES}/{fingerprint}"), one.get(f"{IMAGES}/{fingerprint}")
     same = ("size", "architecture", "properties", "created_at", "expires_at", "filename")
-    assert {name: shown[name] for name in same} == {name: here[name] for name in same}
-    assert shown.get("update_source", {}).get("alias", "bb") == "bb" and not shown["public"]
+    assert {name: info[name] for name in same} == {name: here[name] for name in same}
+    assert info.get("update_source", {}).get("alias", "bb") == "bb" and not info["public"]
     for server in (one, other):
         server.delete(f"{IMAGES}/{fingerprint}")
 
@@ -71,7 +71,9 @@ def test_image_is_pushed(
     client.lxc("remote", "add", "source", f"unix://{one.socket}")
     client.lxc("image", "copy", "source:bb", "target:", "--copy-aliases", "--mode", mode)
     fingerprint = other.get(f"{IMAGES}/aliases/bb")["target"]
-    told = other.get(f"{IMAGES}/{fingerprint}")["properties"]
-    assert "os" in told and (mode == "relay" or told["note"] == "x")  # In relay mode the client copies only the files.
+    reported = other.get(f"{IMAGES}/{fingerprint}")["properties"]
+    assert "os" in reported and (
+        mode == "relay" or reported["note"] == "x"
+    )  # In relay mode the client copies only the files.
     for server in (one, other):
         server.delete(f"{IMAGES}/{fingerprint}")

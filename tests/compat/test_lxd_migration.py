@@ -38,8 +38,8 @@ def test_copy_is_identical_on_target(matrix: Matrix, way: Scenario) -> None:
 
 @pytest.mark.parametrize("killed", ["source", "target"])
 def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -> None:
-    found = matrix.run_scenario(Scenario("container", "stopped", "lxd", "pull", killed))
-    assert found == "nothing left, the source as it was; again: equal"
+    result = matrix.run_scenario(Scenario("container", "stopped", "lxd", "pull", killed))
+    assert result == "nothing left, the source as it was; again: equal"
 
 
 def test_container_that_ran_on_lxd_starts_on_lxd_node(peers: dict[str, Daemon]) -> None:
@@ -92,7 +92,7 @@ def test_volume_shifted_by_lxd_has_correct_owners(peers: dict[str, Daemon]) -> N
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 def test_block_volume_is_copied_with_snapshot(peers: dict[str, Daemon], source: str, target: str) -> None:
-    here, there = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
+    here, present = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
     old, new = (peers[one].mounted / "storage-pools/default/custom/default_disk/root.img" for one in (source, target))
     before, after = os.urandom(1 << 20), os.urandom(1 << 20)
     peers[source].lxc("remote", "add", target, f"unix://{peers[target].socket}", check=False)
@@ -102,9 +102,9 @@ def test_block_volume_is_copied_with_snapshot(peers: dict[str, Daemon], source: 
     old.write_bytes(after)
     here("copy", "default/disk", f"{target}:default/disk", "--mode", "relay")
     assert new.read_bytes() == after
-    there("restore", "default", "disk", "before")
+    present("restore", "default", "disk", "before")
     assert new.read_bytes() == before
-    for volume in (here, there):
+    for volume in (here, present):
         volume("delete", "default", "disk")
 
 
@@ -112,15 +112,15 @@ def test_block_volume_is_copied_with_snapshot(peers: dict[str, Daemon], source: 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 def test_volume_is_copied_with_snapshots_and_refreshed(peers: dict[str, Daemon], source: str, target: str) -> None:
     def folder(server: str) -> Path:
-        [found] = (peers[server].mounted / "storage-pools/default/custom").glob("*kept")
-        return found
+        [result] = (peers[server].mounted / "storage-pools/default/custom").glob("*kept")
+        return result
 
     def become(state: str) -> None:
         for path in folder(source).iterdir():
             path.unlink()
         (folder(source) / state).touch()
 
-    here, there = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
+    here, present = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
     peers[source].lxc("remote", "add", target, f"unix://{peers[target].socket}", check=False)
     here("create", "default", "kept")
     for states, options in ((("c", "b"), ()), (("a",), ("--refresh",))):
@@ -134,7 +134,7 @@ def test_volume_is_copied_with_snapshots_and_refreshed(peers: dict[str, Daemon],
     listed = peers[target].get("/1.0/storage-pools/default/volumes/custom/kept/snapshots?recursion=1")
     assert [one["name"] for one in listed] == ["kept/b", "kept/a"]
     for state in ("a", "b"):
-        there("restore", "default", "kept", state)
+        present("restore", "default", "kept", state)
         assert [one.name for one in folder(target).iterdir()] == [state]
-    for volume in (here, there):
+    for volume in (here, present):
         volume("delete", "default", "kept")

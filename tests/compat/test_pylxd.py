@@ -43,9 +43,9 @@ def direct() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def client(direct: None) -> Iterator[Any]:
     """A client authenticated with m1 by the trust password. Containers are placed on m2 with `target`."""
-    folder = Path(tempfile.mkdtemp(prefix="lxdn-", dir="/tmp"))
-    folder.chmod(0o711)
-    first, second = (Daemon(folder / name, name=name) for name in ("m1", "m2"))
+    directory = Path(tempfile.mkdtemp(prefix="lxdn-", dir="/tmp"))
+    directory.chmod(0o711)
+    first, second = (Daemon(directory / name, name=name) for name in ("m1", "m2"))
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     try:
         for member in (first, second):
@@ -69,20 +69,20 @@ def client(direct: None) -> Iterator[Any]:
             "member_config": [{"entity": "storage-pool", "name": "default", "key": "source", "value": ""}],
         }
         second.put("/1.0/cluster", join)
-        save(folder, "client", generate())
-        pair = (str(folder / "client.crt"), str(folder / "client.key"))
+        save(directory, "client", generate())
+        pair = (str(directory / "client.crt"), str(directory / "client.key"))
         server = str(first.directory / "cluster.crt")
-        made = Client(endpoint=f"https://{addresses[0]}", cert=pair, verify=server)
-        assert not made.trusted
-        made.authenticate(PASSWORD)
-        assert made.trusted
-        image = made.images.create(unified(assemble(find_busybox())), public=False, wait=True)
+        created = Client(endpoint=f"https://{addresses[0]}", cert=pair, verify=server)
+        assert not created.trusted
+        created.authenticate(PASSWORD)
+        assert created.trusted
+        image = created.images.create(unified(assemble(find_busybox())), public=False, wait=True)
         image.add_alias("busybox", "the one of the tests")
-        yield made
+        yield created
     finally:
         second.stop()
         first.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 @pytest.fixture
@@ -90,22 +90,22 @@ def container(client: Any, request: pytest.FixtureRequest) -> Iterator[Any]:
     """A stopped container on m2, named after the test."""
     name = request.node.name.removeprefix("test_").replace("_", "-")[:30].strip("-")
     config = {"name": name, "source": {"type": "image", "alias": "busybox"}}
-    made = client.containers.create(config, wait=True, target="m2")
-    assert made.location == "m2"
-    yield made
+    created = client.containers.create(config, wait=True, target="m2")
+    assert created.location == "m2"
+    yield created
     if client.containers.exists(name):
-        made = client.containers.get(name)
-        if made.status == "Running":
-            made.stop(wait=True)
-        made.delete(wait=True)
+        created = client.containers.get(name)
+        if created.status == "Running":
+            created.stop(wait=True)
+        created.delete(wait=True)
 
 
 def test_container_list_get_and_delete(client: Any, container: Any) -> None:
     assert client.containers.exists(container.name)
     assert [one.name for one in client.containers.all()] == [container.name]
-    found = client.containers.get(container.name)
-    assert (found.status, found.architecture, found.ephemeral) == ("Stopped", os.uname().machine, False)
-    found.delete(wait=True)
+    result = client.containers.get(container.name)
+    assert (result.status, result.architecture, result.ephemeral) == ("Stopped", os.uname().machine, False)
+    result.delete(wait=True)
     assert not client.containers.exists(container.name)
     with pytest.raises(NotFound):
         client.containers.get(container.name)
@@ -153,9 +153,9 @@ def test_exec_with_input_output_and_environment(container: Any) -> None:
         ["sh", "-c", "cat; echo $COLOUR; echo wrong >&2; exit 3"], {"COLOUR": "blue"}, stdin_payload="in\n"
     )
     assert (done.exit_code, done.stdout, done.stderr) == (3, "in\nblue\n", "wrong\n")
-    heard: list[str] = []
-    assert container.execute(["echo", "said"], stdout_handler=heard.append).exit_code == 0
-    assert "".join(heard).strip() == "said"
+    received: list[str] = []
+    assert container.execute(["echo", "said"], stdout_handler=received.append).exit_code == 0
+    assert "".join(received).strip() == "said"
     urls = container.raw_interactive_execute(["sh"])
     assert sorted(urls) == ["control", "ws"]
     assert "/websocket?secret=" in urls["ws"]

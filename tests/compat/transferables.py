@@ -56,9 +56,9 @@ class Container:
 
     def make(self, server: Daemon, size: int) -> None:
         server.lxc("launch", "bb", self._name, "-c", "user.note=a: b")
-        shown = server.get(f"/1.0/containers/{self._name}")
+        info = server.get(f"/1.0/containers/{self._name}")
         rootfs = self._volume(server) / "rootfs"
-        _plant(rootfs, shown["config"]["volatile.last_state.idmap"], size)
+        _plant(rootfs, info["config"]["volatile.last_state.idmap"], size)
         server.lxc("snapshot", self._name, "before")
         (rootfs / "odd/own").write_text("later")
         if not self._runs:
@@ -76,14 +76,14 @@ class Container:
 
     def look(self, server: Daemon) -> Tree:
         url = f"/1.0/containers/{self._name}"
-        found: Tree = {}
+        result: Tree = {}
         snapshots = {one["name"].rpartition("/")[2]: one for one in server.get(f"{url}/snapshots?recursion=1")}
-        for snapshot, shown in {"": server.get(url), **snapshots}.items():
-            config = shown["config"]
+        for snapshot, info in {"": server.get(url), **snapshots}.items():
+            config = info["config"]
             tree = _tree(self._volume(server, snapshot) / "rootfs", config.get("volatile.last_state.idmap", ""))
-            found |= {f"{snapshot}:{path}": facts for path, facts in tree.items()}
-            found[f"{snapshot}:"] = {"settings": {k: v for k, v in config.items() if not k.startswith("volatile.")}}
-        return found
+            result |= {f"{snapshot}:{path}": facts for path, facts in tree.items()}
+            result[f"{snapshot}:"] = {"settings": {k: v for k, v in config.items() if not k.startswith("volatile.")}}
+        return result
 
     def use(self, server: Daemon) -> None:
         server.lxc("start", self._name)
@@ -114,8 +114,8 @@ class Volume:
     target = address
 
     def _config(self, server: Daemon) -> dict[str, str]:
-        found: dict[str, str] = server.get(f"{_VOLUMES}/{self._name}")["config"]
-        return found
+        result: dict[str, str] = server.get(f"{_VOLUMES}/{self._name}")["config"]
+        return result
 
     def _path(self, server: Daemon) -> Path:
         return server.directory / f"storage-pools/default/custom/default_{self._name}"
@@ -152,8 +152,8 @@ class Image:
         parts = busybox.assemble(busybox.find_busybox(), padding=size or 1, seed=seed)
         halves = busybox.split(parts, squashfs=True) if self._state == "split" else (busybox.unified(parts),)
         self._fingerprint = hashlib.sha256(b"".join(halves)).hexdigest()
-        with tempfile.TemporaryDirectory() as folder:
-            files = [Path(folder, str(number)) for number in range(len(halves))]
+        with tempfile.TemporaryDirectory() as directory:
+            files = [Path(directory, str(number)) for number in range(len(halves))]
             for file, half in zip(files, halves, strict=True):
                 file.write_bytes(half)
             # Add no properties: `lxc` drops them in relay mode.
@@ -166,11 +166,11 @@ class Image:
         return f"{remote}:"
 
     def look(self, server: Daemon) -> Tree:
-        shown = server.get(f"/1.0/images/{self._fingerprint}")
+        info = server.get(f"/1.0/images/{self._fingerprint}")
         same = ("size", "architecture", "properties", "created_at", "expires_at", "public")
         files = sorted((server.directory / "images").glob(f"{self._fingerprint}*"))
         hashes = {file.name: {"contents": hashlib.sha256(file.read_bytes()).digest()} for file in files}
-        return {":": {name: shown[name] for name in same}, **hashes}
+        return {":": {name: info[name] for name in same}, **hashes}
 
     def use(self, server: Daemon) -> None:
         server.lxc("launch", self._fingerprint, self._name)

@@ -15,9 +15,9 @@ from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, detect, freez
 @contextmanager
 def made(layout: Layout) -> Iterator[ContainerCgroups]:
     name = f"lxdn-kill-{os.getpid()}"
-    folder = freeze_setting(layout, name)[0].parent
-    folder.mkdir()
-    held = os.open(folder, os.O_PATH)
+    directory = freeze_setting(layout, name)[0].parent
+    directory.mkdir()
+    held = os.open(directory, os.O_PATH)
     try:
         yield ContainerCgroups(layout, os.getpid(), name)
     finally:

@@ -14,11 +14,11 @@ from lxdnode.drivers.storage import fsutil
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Path]:
     """A file system of 64 KiB."""
-    folder = tmp_path / "small"
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "none", folder], check=True)
-    yield folder
-    subprocess.run(["umount", folder], check=True)
+    directory = tmp_path / "small"
+    directory.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "none", directory], check=True)
+    yield directory
+    subprocess.run(["umount", directory], check=True)
 
 
 async def test_enospc_is_reported_in_one_line(tmp_path: Path, small: Path) -> None:

@@ -37,9 +37,9 @@ def card() -> Iterator[str]:
 
 def shown() -> dict[str, Any]:
     """Return the settings of the host's interfaces by name, as `ip` reports them."""
-    told = json.loads(subprocess.run(["ip", "-j", "link"], capture_output=True, check=True).stdout)
+    reported = json.loads(subprocess.run(["ip", "-j", "link"], capture_output=True, check=True).stdout)
     kept = ("address", "mtu", "vfinfo_list")
-    return {one["ifname"]: {key: one[key] for key in kept if key in one} for one in told}
+    return {one["ifname"]: {key: one[key] for key in kept if key in one} for one in reported}
 
 
 @pytest.mark.extension("network_sriov")
@@ -53,8 +53,8 @@ def test_virtual_function_is_configured_and_restored(card: str, tmp_path: Path) 
         assert isinstance(nic, Nic)
         guest = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE)
         assert guest.stdout
-        with guest.stdout as said:
-            assert said.read(1)
+        with guest.stdout as output:
+            assert output.read(1)
         hotplug.attach(nic, Process(guest.pid, os.pidfd_open(guest.pid)))
         return nic, guest
 

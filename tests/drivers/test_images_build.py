@@ -29,9 +29,9 @@ def test_image_build_is_reproducible(parts: busybox.Parts) -> None:
 
 
 def test_padding_seed_changes_fingerprint() -> None:
-    found = busybox.find_busybox()
+    result = busybox.find_busybox()
     first, second = (
-        hashlib.sha256(busybox.unified(busybox.assemble(found, padding=1, seed=seed))).hexdigest() for seed in (1, 2)
+        hashlib.sha256(busybox.unified(busybox.assemble(result, padding=1, seed=seed))).hexdigest() for seed in (1, 2)
     )
     assert first != second
 
@@ -44,9 +44,9 @@ async def test_unified_image_unpacks_with_owners_and_modes(parts: busybox.Parts,
     assert (target / "rootfs/sbin/init").stat().st_mode & 0o7777 == 0o755
     assert (target / "rootfs/tmp").stat().st_mode & 0o7777 == 0o1777
     assert (target / "templates/hostname.tpl").read_text() == "{{ container.name }}\n"
-    told = await trio.run_process(["chroot", target / "rootfs", "/bin/sh", "-c", "id -u"],
+    reported = await trio.run_process(["chroot", target / "rootfs", "/bin/sh", "-c", "id -u"],
                           capture_stdout=True)  # fmt: skip
-    assert told.stdout.startswith(b"0\n")
+    assert reported.stdout.startswith(b"0\n")
 
 
 @pytest.mark.parametrize("squashfs", [False, True])
@@ -87,12 +87,12 @@ async def test_compression_is_detected_from_content(
 
 
 async def test_image_with_dot_slash_paths_is_accepted(parts: busybox.Parts, tmp_path: Path) -> None:
-    folder, image, target = tmp_path / "folder", tmp_path / "image", tmp_path / "container"
-    folder.mkdir()
+    directory, image, target = tmp_path / "folder", tmp_path / "image", tmp_path / "container"
+    directory.mkdir()
     target.mkdir()
     image.write_bytes(busybox.unified(parts))
-    await unpack(image, folder)
-    await trio.run_process(["tar", "-C", folder, "-cJf", image, "."])
+    await unpack(image, directory)
+    await trio.run_process(["tar", "-C", directory, "-cJf", image, "."])
     assert (await metadata.read(image)).architecture
     await unpack(image, target)
 

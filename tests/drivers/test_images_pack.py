@@ -61,8 +61,8 @@ async def test_pack_unshifts_owners(volume: Path, tmp_path: Path) -> None:
     image.write_bytes(await packed(volume, "none", Range(100_000, 65_536).full_map()))
     target.mkdir()
     await unpack(image, target)
-    found = [(target / "rootfs" / path).lstat() for path in ("", "file", "link")]
-    assert [(one.st_uid, one.st_gid) for one in found] == [(0, 0), (1000, 5), (7, 65_534)]
+    result = [(target / "rootfs" / path).lstat() for path in ("", "file", "link")]
+    assert [(one.st_uid, one.st_gid) for one in result] == [(0, 0), (1000, 5), (7, 65_534)]
     assert (volume / "rootfs/file").stat().st_uid == 101_000
 
 

@@ -35,8 +35,8 @@ def render(volume: Path, text: str, *triggers: str, path: str = "/etc/made", mor
     )
     with Root(volume / "rootfs", ()) as root:
         render_templates(volume, root, triggers or ("create",), CONTEXT)
-    made = volume / f"rootfs{path}"
-    return made.read_text() if made.exists() else ""
+    created = volume / f"rootfs{path}"
+    return created.read_text() if created.exists() else ""
 
 
 def test_template_context_variables(volume: Path) -> None:
@@ -57,22 +57,22 @@ def test_values_are_not_escaped_and_missing_values_are_empty(volume: Path) -> No
 
 
 def test_existing_file_is_overwritten_unless_create_only(volume: Path) -> None:
-    made = volume / "rootfs/etc/made"
-    made.write_text("old")
-    made.chmod(0o600)
+    created = volume / "rootfs/etc/made"
+    created.write_text("old")
+    created.chmod(0o600)
     assert render(volume, "new", more="    create_only: true\n") == "old"
     assert render(volume, "new") == "new"
-    assert made.stat().st_mode & 0o777 == 0o600
+    assert created.stat().st_mode & 0o777 == 0o600
 
 
 def test_immutable_file_is_left_unchanged(volume: Path) -> None:
-    made = volume / "rootfs/etc/made"
-    made.write_text("locked")
-    subprocess.run(["chattr", "+i", made], check=True)
+    created = volume / "rootfs/etc/made"
+    created.write_text("locked")
+    subprocess.run(["chattr", "+i", created], check=True)
     try:
         assert render(volume, "new") == "locked"
     finally:
-        subprocess.run(["chattr", "-i", made], check=True)
+        subprocess.run(["chattr", "-i", created], check=True)
 
 
 def test_empty_metadata_means_no_templates(volume: Path) -> None:

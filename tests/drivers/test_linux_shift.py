@@ -34,11 +34,11 @@ def tree(tmp_path: Path) -> Path:
 
 def owners(root: Path) -> dict[str, tuple[int, int, int]]:
     """Return the owner, group and mode of every file by relative path."""
-    found = {}
+    result = {}
     for path in (root, *root.rglob("*")):
         status = path.lstat()
-        found[str(path.relative_to(root))] = (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
-    return found
+        result[str(path.relative_to(root))] = (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
+    return result
 
 
 def test_shift_round_trip(tree: Path) -> None:

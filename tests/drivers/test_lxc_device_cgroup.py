@@ -15,10 +15,10 @@ UNIFIED = detect().unified
 @pytest.fixture
 def group() -> Iterator[Path]:
     assert UNIFIED is not None
-    made = UNIFIED / "lxdn-nodes"
-    made.mkdir()
-    yield made
-    made.rmdir()
+    created = UNIFIED / "lxdn-nodes"
+    created.mkdir()
+    yield created
+    created.rmdir()
 
 
 @pytest.mark.skipif(UNIFIED is None, reason="this host has no cgroup v2 hierarchy")

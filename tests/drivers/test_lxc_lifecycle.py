@@ -94,8 +94,8 @@ async def test_container_inherits_no_process_settings_from_daemon(odd_surroundin
     asked = (
         "grep -h Sig[BI] /proc/self/status; umask; ulimit -n; cat /proc/self/oom_score_adj; exec cat /proc/self/stat"
     )
-    *shown, files, score, stat = (await runtime.run("c1", "sh", "-c", asked))[1].splitlines()
-    assert shown == ["SigBlk:\t" + "0" * 16, "SigIgn:\t" + "0" * 16, "0022"]
+    *info, files, score, stat = (await runtime.run("c1", "sh", "-c", asked))[1].splitlines()
+    assert info == ["SigBlk:\t" + "0" * 16, "SigIgn:\t" + "0" * 16, "0022"]
     # The hard limit stays where it cannot be raised (in a container).
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     assert (int(files), score) in ((2**20, "0"), (most, "0"))
@@ -178,9 +178,9 @@ async def test_scan_finds_running_container(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     assert list(runtime.containers.scan()) == [("c1", running.init.pid)]
-    found = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
-    assert found is not None and found.monitor.pid == running.monitor.pid
-    assert found.groups.name == running.groups.name
+    result = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
+    assert result is not None and result.monitor.pid == running.monitor.pid
+    assert result.groups.name == running.groups.name
     await running.kill()
     assert list(runtime.containers.scan()) == []
     assert await runtime.containers.open_running("c1", running.init.pid, configuration.stopped) is None
@@ -204,9 +204,9 @@ async def test_init_stuck_in_exit_is_not_given_host_cgroups(runtime: RuntimeHost
     assert await runtime.run("c1", "sh", "-c", _FREEZE_ONE) == (0, "")
     await runtime.run("c1", "poweroff", "-n", "-f")
     await within(10, lambda: not Path(f"/proc/{running.init.pid}/ns/mnt").exists())
-    found = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
-    assert found is not None
-    assert found.groups.freezer == running.groups.freezer  # Do not test by killing: that could kill this machine.
+    result = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
+    assert result is not None
+    assert result.groups.freezer == running.groups.freezer  # Do not test by killing: that could kill this machine.
 
 
 async def test_setuid_program_is_not_mistaken_for_monitor(runtime: RuntimeHost) -> None:
@@ -223,9 +223,9 @@ async def test_setuid_program_is_not_mistaken_for_monitor(runtime: RuntimeHost) 
     assert process.stdio is not None
     async with process.stdio:
         assert await process.stdio.receive_some() == b"\n"
-        found = list(runtime.containers.scan())
+        result = list(runtime.containers.scan())
     await process.wait()
-    assert found == []
+    assert result == []
 
 
 async def test_reattach_tolerates_slow_cgroups(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -233,23 +233,23 @@ async def test_reattach_tolerates_slow_cgroups(runtime: RuntimeHost, monkeypatch
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     await running.freeze(True)
-    answer, open_now = Event(), os.open
+    response, open_now = Event(), os.open
 
     def open_late(path: Path, flags: int) -> int:
-        assert answer.wait(10)
+        assert response.wait(10)
         return open_now(path, flags)
 
     with monkeypatch.context() as slow:
         slow.setattr(blocking_io, "_TIMEOUT", 0.5)
         slow.setattr(os, "open", open_late)
-        found = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
-        assert found is not None and not found.frozen
+        result = await runtime.containers.open_running("c1", running.init.pid, configuration.stopped)
+        assert result is not None and not result.frozen
         with pytest.raises(DriverError, match="not accessible yet"):
-            found.groups.freeze(False)
-    answer.set()
-    await found.wait_for_cgroups()
-    assert found.frozen
-    await found.freeze(False)
+            result.groups.freeze(False)
+    response.set()
+    await result.wait_for_cgroups()
+    assert result.frozen
+    await result.freeze(False)
     assert await runtime.run("c1", "true") == (0, "")
 
 
@@ -274,8 +274,8 @@ async def test_containers_are_reattached_concurrently(runtime: RuntimeHost, monk
     pids = {name: (await runtime.start(runtime.configure(name))).init.pid for name in ("c1", "c2")}
     both = Barrier(2, timeout=10)
     monkeypatch.setattr(ContainerCgroups, "pin_files", lambda groups: both.wait())
-    found = await runtime.containers.reattach_all(lambda name: runtime.directory / f"{name}.stopped")
-    assert {name: running.init.pid for name, running in found.items()} == pids
+    result = await runtime.containers.reattach_all(lambda name: runtime.directory / f"{name}.stopped")
+    assert {name: running.init.pid for name, running in result.items()} == pids
 
 
 async def test_process_of_other_user_is_not_mistaken_for_monitor(runtime: RuntimeHost) -> None:

@@ -109,8 +109,8 @@ def test_client_gets_lease_dns_name_and_gateway(lab: Lab) -> None:
     assert (lease.hwaddr, lease.address, lease.hostname) == (HWADDR, address, "guest")
     run("ip", "-n", lab.client, "addr", "add", f"{address}/24", "dev", "eth0")
     run("ip", "netns", "exec", lab.client, "ping", "-c1", "-W2", "10.99.1.1")
-    found = run("ip", "netns", "exec", lab.client, "busybox", "nslookup", "guest.lxd", "10.99.1.1")
-    assert address in found
+    result = run("ip", "netns", "exec", lab.client, "busybox", "nslookup", "guest.lxd", "10.99.1.1")
+    assert address in result
 
 
 def test_static_lease_changes_without_dnsmasq_restart(lab: Lab) -> None:
@@ -232,8 +232,8 @@ def test_delete_leaves_nothing_behind(lab: Lab) -> None:
 
 def test_tunnel_is_recreated_only_when_its_config_changes(lab: Lab) -> None:
     def index(link: str) -> int:
-        (found,) = json.loads(run("ip", "-j", "-n", lab.host, "link", "show", link))
-        return int(found["ifindex"])
+        (result,) = json.loads(run("ip", "-j", "-n", lab.host, "link", "show", link))
+        return int(result["ifindex"])
 
     tunnel = {"protocol": "vxlan", "local": "10.99.1.1", "remote": "10.99.1.2"}
     config = {"ipv4.address": "10.99.1.1/24", **{f"tunnel.one.{key}": value for key, value in tunnel.items()}}
@@ -279,8 +279,8 @@ def reaches(lab: Lab, address: str) -> bool:
     """Return whether the client on the bridge can ping an address."""
     run("ip", "-n", lab.client, "addr", "replace", "10.99.1.20/24", "dev", "eth0")
     run("ip", "-n", lab.client, "route", "replace", "default", "via", "10.99.1.1")
-    told = run("nsenter", f"--net=/run/netns/{lab.client}", "ping", "-c1", "-W1", address, check=False)
-    return "1 received" in told
+    reported = run("nsenter", f"--net=/run/netns/{lab.client}", "ping", "-c1", "-W1", address, check=False)
+    return "1 received" in reported
 
 
 def test_nat_and_routing_follow_config(lab: Lab, outside: str) -> None:

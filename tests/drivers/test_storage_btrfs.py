@@ -16,12 +16,12 @@ async def test_device_formatted_by_crashed_daemon_is_reused(tmp_path: Path) -> N
     (tmp_path / "state").mkdir()
     with loop_device(tmp_path) as device:
         await disk.create_on_device(Path(device), "lxd-node:p1")
-        made = find("btrfs")(tmp_path / "state", "p1", {"source": device})
-        pool = find("btrfs")(tmp_path / "state", "p1", await made.create())
+        created = find("btrfs")(tmp_path / "state", "p1", {"source": device})
+        pool = find("btrfs")(tmp_path / "state", "p1", await created.create())
         await pool.create_volume(Volume(Kind.CUSTOM, "v"))
         await pool.unmount()
         with pytest.raises(DriverError, match="contains volumes of another pool"):
-            await made.create()
+            await created.create()
         await pool.mount()
         assert await pool.has_volume(Volume(Kind.CUSTOM, "v"))
         await pool.delete()
@@ -35,9 +35,9 @@ async def test_loop_file_uses_direct_io_where_supported(tmp_path: Path, below: s
         run("mount", "-t", below, device, str(state))
         try:
             pool = find("btrfs")(state, "p1", await find("btrfs")(state, "p1", {"size": "256MiB"}).create())
-            said = run("losetup", "--noheadings", "--output", "DIO", "--associated", pool.config["source"])
+            output = run("losetup", "--noheadings", "--output", "DIO", "--associated", pool.config["source"])
             await pool.create_volume(Volume(Kind.CUSTOM, "v"))
             await pool.delete()
         finally:
             run("umount", "--lazy", str(state))
-    assert int(said) == is_direct
+    assert int(output) == is_direct

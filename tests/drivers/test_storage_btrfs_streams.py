@@ -41,9 +41,9 @@ async def test_huge_command_length_hits_memory_limit(tmp_path: Path) -> None:
 async def test_stream_cannot_create_files_in_sandbox_tmpfs(tmp_path: Path) -> None:
     """Above the volume is the in-memory file system that holds the sandbox's mounts."""
     begin = command(SUBVOL, _15=b"s", _1=uuid.uuid4().bytes, _2=struct.pack("<Q", 1))
-    made = command(MKFILE, _15=b"../../../file", _3=struct.pack("<Q", 1))
+    created = command(MKFILE, _15=b"../../../file", _3=struct.pack("<Q", 1))
     with pytest.raises(DriverError, match="Read-only file system"):
-        await receive(tmp_path, BEGIN + begin + made + command(END))
+        await receive(tmp_path, BEGIN + begin + created + command(END))
 
 
 async def test_stream_blocked_on_fifo_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,15 +57,15 @@ async def test_stream_blocked_on_fifo_times_out(tmp_path: Path, monkeypatch: pyt
             | {CLONED_PATH: b"pipe", CLONED_OFFSET: none}),
         (END, {}),
     ]  # fmt: skip
-    made = [command(number, **{f"_{key}": value for key, value in fields.items()}) for number, fields in commands]
+    created = [command(number, **{f"_{key}": value for key, value in fields.items()}) for number, fields in commands]
     with pytest.raises(DriverError, match=r"receiving container\.bin took more than 3 seconds and was killed"):
-        await receive(tmp_path, BEGIN + b"".join(made))
+        await receive(tmp_path, BEGIN + b"".join(created))
 
 
 async def test_interrupted_send_leaves_nothing_behind(tmp_path: Path) -> None:
     """This happens when the target member of a move dies."""
-    made = Btrfs(tmp_path, "p1", {"size": "512MiB"})
-    pool = Btrfs(tmp_path, "p1", await made.create())
+    created = Btrfs(tmp_path, "p1", {"size": "512MiB"})
+    pool = Btrfs(tmp_path, "p1", await created.create())
     try:
         (await pool.create_volume(Volume(Kind.CONTAINER, "c1")) / "file").write_bytes(os.urandom(20 << 20))
         async with aclosing(pool.send([Volume(Kind.CONTAINER, "c1")])) as blocks:

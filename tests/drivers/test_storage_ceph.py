@@ -37,15 +37,15 @@ C1 = Volume(Kind.CONTAINER, "c1")
 @pytest.fixture(scope="module")
 def ceph(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ceph]:
     require_ceph_tools()
-    made = Ceph(tmp_path_factory.mktemp("ceph"), None)
+    created = Ceph(tmp_path_factory.mktemp("ceph"), None)
     try:
-        made.up()
+        created.up()
         with pytest.MonkeyPatch.context() as patch:
-            for name, value in made.environment.items():
+            for name, value in created.environment.items():
                 patch.setenv(name, value)
-            yield made
+            yield created
     finally:
-        made.down()
+        created.down()
 
 
 @pytest.fixture
@@ -228,10 +228,10 @@ def watching(name: str) -> Iterator[str]:
     command = ["rados", "-p", "p1", "watch", f"rbd_header.{image}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as client:
         status = ["rbd", "status", f"p1/{name}", "--format", "json"]
-        [found] = within(
+        [result] = within(
             10, "the RBD image has a watcher", lambda: json.loads(subprocess.check_output(status))["watchers"]
         )
-        yield found["address"]
+        yield result["address"]
         client.kill()
 
 
@@ -279,10 +279,10 @@ async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) 
     assert "container_theirs" in await images.names()
     with pytest.raises(DriverError, match="seems to be in use by another LXD instance"):
         await OsdPool(ACCESS).claim("8", "another", force_reuse=False)
-    found = await OsdPool(ACCESS).claim("8", "another", force_reuse=True)
-    assert found[PRISTINE] == "false"
+    result = await OsdPool(ACCESS).claim("8", "another", force_reuse=True)
+    assert result[PRISTINE] == "false"
     await images.delete("container_theirs")
-    await OsdPool(ACCESS).release(found | {"ceph.osd.force_reuse": "true"})
+    await OsdPool(ACCESS).release(result | {"ceph.osd.force_reuse": "true"})
     assert await images.names() == ["lxd_p1"]
     # The owner may have been interrupted before its storage pool was created, and can claim the OSD pool again.
     assert (await OsdPool(ACCESS).claim("8", "me", force_reuse=False))[PRISTINE] == "true"

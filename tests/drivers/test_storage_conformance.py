@@ -34,10 +34,10 @@ LAB = [pytest.param(name, marks=pytest.mark.lab) for name in (*_LVM, *_ZFS, *_CE
 def ceph_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ceph.Ceph]:
     """A Ceph cluster shared by all tests, because it is slow to create."""
     require_ceph()
-    with ceph.running(tmp_path_factory.mktemp("ceph")) as made, pytest.MonkeyPatch.context() as patch:
-        for name, value in made.environment.items():
+    with ceph.running(tmp_path_factory.mktemp("ceph")) as created, pytest.MonkeyPatch.context() as patch:
+        for name, value in created.environment.items():
             patch.setenv(name, value)
-        yield made
+        yield created
 
 
 @pytest.fixture(params=["dir", "dir elsewhere", "btrfs", "btrfs elsewhere", "btrfs on a device", *LAB])
@@ -53,15 +53,15 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         request.getfixturevalue("ceph_cluster")
     (tmp_path / "state").mkdir()
     with _source(driver, where, tmp_path) as config:
-        made = find(driver)(tmp_path / "state", "p1", config)
-        made = find(driver)(tmp_path / "state", "p1", await made.create())
-        storage_report.record_capabilities(request.param, made)
-        yield made
+        created = find(driver)(tmp_path / "state", "p1", config)
+        created = find(driver)(tmp_path / "state", "p1", await created.create())
+        storage_report.record_capabilities(request.param, created)
+        yield created
         # A Ceph pool is not deleted while it has volumes, which may belong to others.
-        if isinstance(made, Ceph) and made.is_mounted:
-            for volume in await made._list_volumes():
-                await made.delete_volume(volume)
-        await made.delete()
+        if isinstance(created, Ceph) and created.is_mounted:
+            for volume in await created._list_volumes():
+                await created.delete_volume(volume)
+        await created.delete()
 
 
 @contextmanager
@@ -344,8 +344,8 @@ async def _fill_read_only(outer: Path) -> None:
 
 
 async def test_full_btrfs_pool_has_space_after_volume_deletion(tmp_path: Path) -> None:
-    made = find("btrfs")(tmp_path, "small", {"size": "120MiB"})
-    pool = find("btrfs")(tmp_path, "small", await made.create())
+    created = find("btrfs")(tmp_path, "small", {"size": "120MiB"})
+    pool = find("btrfs")(tmp_path, "small", await created.create())
     image = tmp_path / "image"
     image.write_bytes(busybox.archive([busybox.Entry("rootfs"), busybox.Entry("rootfs/file", 0o644, b"x" * 100_000)]))
     try:

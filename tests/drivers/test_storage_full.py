@@ -70,13 +70,13 @@ async def assert_recovers(pool: Driver) -> None:
 
 async def test_each_threshold_crossing_is_logged_once(tmp_path: Path) -> None:
     async with small(tmp_path, "btrfs") as pool:
-        fullness, told = UsageMonitor(lambda: [pool]), []
+        fullness, reported = UsageMonitor(lambda: [pool]), []
         for share in (0.87, 0.91, 0.95, 0.87, 0.91, 0.5, 0.91):
             await fill_to(pool, share)
             with capture_logs() as records:
                 await fullness.check()
-            told.append((len(records), len(fullness.warnings())))
-        assert told == [(0, 0), (1, 1), (0, 1), (0, 1), (0, 1), (1, 0), (1, 1)]
+            reported.append((len(records), len(fullness.warnings())))
+        assert reported == [(0, 0), (1, 1), (0, 1), (0, 1), (0, 1), (1, 0), (1, 1)]
 
 
 async def fill_to(pool: Driver, share: float) -> None:

@@ -54,13 +54,13 @@ class Container:
 async def test_copy_reflects_broken_hard_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fsutil, "_INITIAL_FREEZE", 0)
     container = Container(tmp_path)
-    await fsutil.copy_into_empty(container.source, container.target, still=container)
+    await fsutil.copy_into_empty(container.source, container.target, freezer=container)
     container.check_copy()
 
 
 async def test_move_reflects_broken_hard_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    container, (here, there) = Container(tmp_path), websocket_pair()
-    sending, receiving = await here.get("files"), await there.get("files")
+    container, (here, present) = Container(tmp_path), websocket_pair()
+    sending, receiving = await here.get("files"), await present.get("files")
     peers: Any = SimpleNamespace(connected=nullcontext)
     monkeypatch.setattr(live_sync, "open_member_websocket", lambda _stream, _path: nullcontext(receiving))
     for is_last in (False, True):

@@ -47,8 +47,8 @@ class Files(MountingDriver):
         pass
 
     async def _list_volumes(self) -> list[Volume]:
-        found = (path.name.partition(":") for path in self._files.iterdir())
-        return [Volume(Kind(kind), name.replace(":", "/")) for kind, _, name in found]
+        result = (path.name.partition(":") for path in self._files.iterdir())
+        return [Volume(Kind(kind), name.replace(":", "/")) for kind, _, name in result]
 
     async def _make(self, volume: Volume) -> None:
         await run("truncate", "--size", "8M", self.file(volume))
@@ -149,9 +149,9 @@ async def test_rename_is_atomic_after_crash_at_any_step(pool: Files) -> None:
     (pool.path(C1) / "note").write_text("kept")
     names, steps = ["c1", "c2"], 0
     while await _is_killed(partial(pool.rename_volume, Volume(Kind.CONTAINER, names[0]), names[1]), pool, steps):
-        [found] = await pool._list_volumes()
-        assert (pool.path(found) / "note").read_text() == "kept"
-        names = [found.name, "c2" if found.name == "c1" else "c1"]
+        [result] = await pool._list_volumes()
+        assert (pool.path(result) / "note").read_text() == "kept"
+        names = [result.name, "c2" if result.name == "c1" else "c1"]
         steps += 1
     assert steps > 2
 

@@ -27,14 +27,14 @@ async def _pool(state: Path, name: str, **config: str) -> Btrfs:
 @pytest.fixture
 async def pool(tmp_path: Path) -> AsyncIterator[Btrfs]:
     """A pool with the volume `C1`, which has nested subvolumes."""
-    made = await _pool(tmp_path, "p1")
+    created = await _pool(tmp_path, "p1")
     try:
-        (await made.create_volume(C1) / "rootfs").mkdir()
-        create_nested_subvolumes(made.path(C1))
-        yield made
+        (await created.create_volume(C1) / "rootfs").mkdir()
+        create_nested_subvolumes(created.path(C1))
+        yield created
     finally:
         with trio.CancelScope(shield=True):
-            await made.delete()
+            await created.delete()
 
 
 async def test_subvolumes_survive_snapshot_copy_and_restore(pool: Btrfs) -> None:
@@ -118,11 +118,11 @@ async def test_snapshot_of_subvolumes_does_not_disable_quotas(pool: Btrfs, by_ha
     else:
         await pool.copy_volume(C1, OLD)
     await trio.run_process(["btrfs", "quota", "rescan", "-W", pool.mount_point])
-    for folder in (other, pool.path(C1) / "rootfs/a"):
-        (folder / "first").write_bytes(os.urandom(15 << 20))
-        subvolumes.sync(folder)
+    for directory in (other, pool.path(C1) / "rootfs/a"):
+        (directory / "first").write_bytes(os.urandom(15 << 20))
+        subvolumes.sync(directory)
         with pytest.raises(OSError, match="quota exceeded"):
-            (folder / "second").write_bytes(os.urandom(15 << 20))
+            (directory / "second").write_bytes(os.urandom(15 << 20))
 
 
 async def test_volume_over_quota_can_be_restored_and_deleted(pool: Btrfs) -> None:

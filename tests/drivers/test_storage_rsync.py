@@ -33,8 +33,8 @@ class Side:
 
 def sides() -> tuple[Side, Side]:
     """Return two connected ends."""
-    there, back = trio.open_memory_channel[bytes](0), trio.open_memory_channel[bytes](0)
-    return Side(there[0], back[1]), Side(back[0], there[1])
+    present, back = trio.open_memory_channel[bytes](0), trio.open_memory_channel[bytes](0)
+    return Side(present[0], back[1]), Side(back[0], present[1])
 
 
 async def transfer(source: Path, target: Path, one: Side, other: Side) -> None:

@@ -36,12 +36,12 @@ def zfs() -> None:
 @asynccontextmanager
 async def made(directory: Path, name: str) -> AsyncIterator[Zfs]:
     """Yield a loop-backed pool whose zpool has a unique name."""
-    made = Zfs(directory, name, {"size": "256MiB", "zfs.pool_name": f"lxdn-{name}"})
-    made = Zfs(directory, name, await made.create())
+    created = Zfs(directory, name, {"size": "256MiB", "zfs.pool_name": f"lxdn-{name}"})
+    created = Zfs(directory, name, await created.create())
     try:
-        yield made
+        yield created
     finally:
-        await made.delete()
+        await created.delete()
 
 
 def run(*words: str | Path) -> list[str]:

@@ -17,8 +17,8 @@ def create_nested_subvolumes(volume: Path) -> None:
         path.parent.mkdir(exist_ok=True)
         subvolumes.create(path)
         (path / "file").write_text(name)
-        for made in (path.parent, path, path / "file"):
-            os.chown(made, owner.st_uid, owner.st_gid)
+        for created in (path.parent, path, path / "file"):
+            os.chown(created, owner.st_uid, owner.st_gid)
     subvolumes.make_read_only(volume / "rootfs/a/x-y/b")
 
 

@@ -21,9 +21,9 @@ KEYS = ("candid.api.url", "candid.api.key", "candid.domains", "candid.expiry", "
 @pytest.fixture
 def candid(cluster: Cluster) -> Iterator[FakeCandid]:
     """A Candid server that the cluster trusts."""
-    with fake_candid.serve(host_of(cluster[1]), USERS) as made:
-        configure(cluster[1], **{"candid.api.url": made.url, "candid.api.key": made.public_key})
-        yield made
+    with fake_candid.serve(host_of(cluster[1]), USERS) as created:
+        configure(cluster[1], **{"candid.api.url": created.url, "candid.api.key": created.public_key})
+        yield created
         configure(cluster[1], **dict.fromkeys(KEYS, ""))
 
 
@@ -35,11 +35,11 @@ def ask(member: Daemon, path: str, *headers: str, method: str = "GET") -> tuple[
     """Send a bakery request without a client certificate and return the status and the body."""
     given = ("Bakery-Protocol-Version: 3", "X-LXD-authenticated: true", *headers)
     options = [word for header in given for word in ("-H", header)]
-    shown = run(
+    info = run(
         *host_of(member).enter,
         "curl", "-sk", "-m", "20", "-X", method, "-w", "\n%{http_code}", *options, f"https://{member.address}{path}",
     )  # fmt: skip
-    body, _newline, status = shown.rpartition("\n")
+    body, _newline, status = info.rpartition("\n")
     return int(status), json.loads(body)
 
 

@@ -130,9 +130,9 @@ class Ceph:
 @contextmanager
 def running(directory: Path, host: Host | None = None) -> Iterator[Ceph]:
     """Run a cluster with a manager during the block."""
-    made = Ceph(directory, host)
+    created = Ceph(directory, host)
     try:
-        made.up(managed=True)
-        yield made
+        created.up(managed=True)
+        yield created
     finally:
-        made.down()
+        created.down()

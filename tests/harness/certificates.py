@@ -19,7 +19,7 @@ def pair_expiring_in(days: float, weak: bool = False) -> KeyPair:
         private = rsa.generate_private_key(65537, 1024)
     until = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=days)
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"until {until:%Y-%m-%d}")])
-    made = (
+    created = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
@@ -29,7 +29,7 @@ def pair_expiring_in(days: float, weak: bool = False) -> KeyPair:
         .not_valid_after(until)
         .sign(private, hashes.SHA256())
     )
-    return _pair(made, private)
+    return _pair(created, private)
 
 
 def pair_with_invalid_version() -> KeyPair:
@@ -46,7 +46,7 @@ def issued(authority: KeyPair, address: str = "127.0.0.1", *, expired: bool = Fa
     issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
     key = ec.generate_private_key(ec.SECP384R1())
     names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))])
-    made = (
+    created = (
         x509.CertificateBuilder(issuer.subject, x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "issued")]))
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
@@ -55,7 +55,7 @@ def issued(authority: KeyPair, address: str = "127.0.0.1", *, expired: bool = Fa
         .add_extension(names, critical=False)
         .sign(_private(authority), hashes.SHA384())
     )
-    return _pair(made, key)
+    return _pair(created, key)
 
 
 def authority() -> KeyPair:
@@ -63,7 +63,7 @@ def authority() -> KeyPair:
     key = ec.generate_private_key(ec.SECP384R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "authority")])
     now = datetime.datetime.now(datetime.UTC)
-    made = (
+    created = (
         x509.CertificateBuilder(name, name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
@@ -72,7 +72,7 @@ def authority() -> KeyPair:
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA384())
     )
-    return _pair(made, key)
+    return _pair(created, key)
 
 
 def _private(pair: KeyPair) -> ec.EllipticCurvePrivateKey:
@@ -95,7 +95,7 @@ def expensive_chain() -> KeyPair:
     forbidden = x509.NameConstraints(None, [x509.DNSName(f"x{number}") for number in range(110)])
     names = x509.SubjectAlternativeName([x509.DNSName(f"{number:x}") for number in range(9_500)])
     key = ec.generate_private_key(ec.SECP256R1())
-    made = []
+    created = []
     for place in range(40):
         subject, issuer = (
             x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, str(one))]) for one in (place, place + 1)
@@ -107,6 +107,6 @@ def expensive_chain() -> KeyPair:
         else:
             builder = builder.add_extension(x509.BasicConstraints(True, None), critical=True)
             builder = builder.add_extension(forbidden, critical=True)
-        made.append(builder.sign(key, hashes.SHA256()))
-    chain = "".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in made)
-    return KeyPair(chain, _pair(made[0], key).key)
+        created.append(builder.sign(key, hashes.SHA256()))
+    chain = "".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in created)
+    return KeyPair(chain, _pair(created[0], key).key)

@@ -34,8 +34,8 @@ def cgroups_of(daemon: Daemon, name: str) -> ContainerCgroups:
 def limits_of(daemon: Daemon, name: str) -> dict[str, str]:
     """Return the content of each limit file that exists on this host."""
     groups = cgroups_of(daemon, name)
-    found = {file: groups.read(controller, file) for controller, files in _FILES.items() for file in files}
-    return {file: text for file, text in found.items() if text is not None}
+    result = {file: groups.read(controller, file) for controller, files in _FILES.items() for file in files}
+    return {file: text for file, text in result.items() if text is not None}
 
 
 @contextmanager

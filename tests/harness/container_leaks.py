@@ -15,27 +15,27 @@ def create(server: Daemon, name: str, fingerprint: str, **fields: object) -> Non
 
 def host_resources(server: Daemon, name: str) -> set[str]:
     """Return a container's resources on the host: processes, cgroups, mounts, device nodes and interfaces."""
-    found = set()
+    result = set()
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             words = path.read_bytes()
         except OSError:
             continue
         if words.startswith(b"[lxc monitor]") and f"{server.directory}/containers {name}".encode() in words:
-            found.add(f"process {path.parent.name}")
-    found |= {f"group {path}" for mount in detect().mounts() for path in mount.glob(f"lxd-node.*.{name}.*")}
+            result.add(f"process {path.parent.name}")
+    result |= {f"group {path}" for mount in detect().mounts() for path in mount.glob(f"lxd-node.*.{name}.*")}
     pid = server.get("/1.0")["environment"]["server_pid"]
     mounts = Path(f"/proc/{pid}/mounts").read_text().splitlines()
-    found |= {f"mount {line}" for line in mounts if f"/devices/{name}/" in line}
-    found |= {f"node {path}" for path in (server.directory / "devices" / name).glob("*.*")}
+    result |= {f"mount {line}" for line in mounts if f"/devices/{name}/" in line}
+    result |= {f"node {path}" for path in (server.directory / "devices" / name).glob("*.*")}
     links = subprocess.run([*host_of(server).enter, "ip", "-o", "link"], capture_output=True, text=True, check=True)
     if "vethkilled" in links.stdout:
-        found.add("interface")
-    return found
+        result.add("interface")
+    return result
 
 
 def is_clean(server: Daemon, name: str) -> bool:
     """Assert that a container has no resources on the host. Returns True, for use with `within`."""
-    found = host_resources(server, name)
-    assert not found, found
+    result = host_resources(server, name)
+    assert not result, result
     return True

@@ -21,9 +21,9 @@ class RunningContainer:
         self.api.patch(self.url, {"devices": devices})
 
     def remove_devices(self, *names: str) -> None:
-        shown = self.api.get(self.url)
-        devices = {name: device for name, device in shown["devices"].items() if name not in names}
-        kept = {key: shown[key] for key in ("config", "profiles", "ephemeral", "description")}
+        info = self.api.get(self.url)
+        devices = {name: device for name, device in info["devices"].items() if name not in names}
+        kept = {key: info[key] for key in ("config", "profiles", "ephemeral", "description")}
         self.api.put(self.url, kept | {"devices": devices})
 
     def restart(self) -> None:
@@ -40,8 +40,8 @@ class RunningContainer:
         return not self.fails("test", "-e", path)
 
     def network(self) -> dict[str, Any]:
-        found: dict[str, Any] = self.api.get(f"{self.url}/state")["network"]
-        return found
+        result: dict[str, Any] = self.api.get(f"{self.url}/state")["network"]
+        return result
 
 
 ContainerFactory = Callable[..., RunningContainer]
@@ -50,18 +50,18 @@ ContainerFactory = Callable[..., RunningContainer]
 @contextmanager
 def container_factory(cluster: Cluster, fingerprint: str) -> Iterator[ContainerFactory]:
     """Provide a factory of running containers. On exit, delete them and check for leaked device files."""
-    made: list[RunningContainer] = []
+    created: list[RunningContainer] = []
 
     def create(**fields: Any) -> RunningContainer:
-        box = RunningContainer(cluster, f"dev-{len(made)}")
-        made.append(box)
+        box = RunningContainer(cluster, f"dev-{len(created)}")
+        created.append(box)
         body = {"name": box.name, "source": {"type": "image", "fingerprint": fingerprint}}
         box.api.post("/1.0/containers?target=m1", body | fields)
         box.api.put(f"{box.url}/state", {"action": "start"})
         return box
 
     yield create
-    for box in made:
+    for box in created:
         box.api.lxc("delete", "--force", box.name, check=False)
         left = [path.name for path in (box.holder.directory / "devices").glob(f"{box.name}/*.*")]
         assert not left

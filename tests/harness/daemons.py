@@ -209,8 +209,8 @@ class Daemon:
         try:
             data = body if isinstance(body, bytes) or body is None else json.dumps(body)
             connection.request(method, path, data, headers or {})
-            answer = connection.getresponse()
-            return answer.status, {k.lower(): v for k, v in answer.getheaders()}, answer.read()
+            response = connection.getresponse()
+            return response.status, {k.lower(): v for k, v in response.getheaders()}, response.read()
         finally:
             connection.close()
 
@@ -335,7 +335,7 @@ def processes_of(directory: Path) -> list[int]:
     """
     mark = f" {directory}/".encode()  # The space prevents /demo from matching /other/demo.
     user_namespace = Path("/proc/self/ns/user").readlink()
-    found = []
+    result = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
             continue
@@ -347,8 +347,8 @@ def processes_of(directory: Path) -> list[int]:
         except OSError:
             continue
         if f"{_MARK}={directory}".encode() in words.split(b"\0") or mark in b" " + words.split(b"\0")[0]:
-            found.append(int(entry.name))
-    return found
+            result.append(int(entry.name))
+    return result
 
 
 class Cluster:
@@ -406,12 +406,12 @@ class Cluster:
             for member in self.members:
                 if member.process is not None and member.process.poll() is None:
                     name = member.get("/internal/cluster/status")["leader"]
-                    if found := [one for one in self.members if one.name == name]:
-                        return found[0]
+                    if result := [one for one in self.members if one.name == name]:
+                        return result[0]
             return None
 
-        found: Daemon = within(10, "the cluster has a leader", ask)
-        return found
+        result: Daemon = within(10, "the cluster has a leader", ask)
+        return result
 
     def stop(self) -> None:
         """Stop all members and remove their namespaces."""

@@ -90,8 +90,8 @@ def pass_lingering_socket_as_local_user(receiver: int, enter: list[str], name: s
     """Like `pass_lingering_socket`, but as an unprivileged host user, to an abstract socket in the namespace that
     `enter` enters.
     """
-    stranger = ["env", "RUN_AS=12345", sys.executable, __file__]
-    command = [*enter, *stranger, "give", f"{seconds} 0", name]
+    outsider = ["env", "RUN_AS=12345", sys.executable, __file__]
+    command = [*enter, *outsider, "give", f"{seconds} 0", name]
     with (
         _stopped(receiver) as go_on,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child,
@@ -122,11 +122,11 @@ def _given(child: subprocess.Popen[bytes], go_on: Callable[[], None]) -> Iterato
 
 def _child(pid: int, uid: int, what: str, path: str) -> subprocess.Popen[bytes]:
     """Run a client command as `uid`, with /dev/lxd opened through the container's root."""
-    folder = os.open(f"/proc/{pid}/root/dev/lxd", os.O_PATH | os.O_DIRECTORY)
+    directory = os.open(f"/proc/{pid}/root/dev/lxd", os.O_PATH | os.O_DIRECTORY)
     try:
         return subprocess.Popen(
-            [sys.executable, __file__, what, path, str(folder)],
-            pass_fds=(folder,),
+            [sys.executable, __file__, what, path, str(directory)],
+            pass_fds=(directory,),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -134,22 +134,22 @@ def _child(pid: int, uid: int, what: str, path: str) -> subprocess.Popen[bytes]:
             cwd="/",
         )
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
 def _ask(path: str) -> None:
     connection = _Sock("lxd", timeout=10)
     connection.request("GET", path)
-    answer: HTTPResponse = connection.getresponse()
-    sys.stdout.buffer.write(f"{answer.status}\n".encode() + answer.read())
+    response: HTTPResponse = connection.getresponse()
+    sys.stdout.buffer.write(f"{response.status}\n".encode() + response.read())
 
 
 def _send(data: str) -> None:
     own = _connect()
     own.sendall(bytes.fromhex(data))
     own.shutdown(socket.SHUT_WR)
-    while answer := own.recv(65536):
-        sys.stdout.buffer.write(answer)
+    while response := own.recv(65536):
+        sys.stdout.buffer.write(response)
 
 
 def _listen(path: str) -> None:
@@ -169,9 +169,9 @@ def _stream(path: str) -> None:
     connection = _Sock("lxd")
     connection.request("GET", path)
     connection.sock.settimeout(None)
-    answer = connection.getresponse()
-    print("listening" if answer.status == 200 else answer.status, flush=True)
-    for line in answer:
+    response = connection.getresponse()
+    print("listening" if response.status == 200 else response.status, flush=True)
+    for line in response:
         print(line.decode(), end="", flush=True)
 
 

@@ -101,9 +101,9 @@ def _talk(address: str, words: str) -> None:
             own.sendmsg([words.encode()], [rights])
         else:
             own.sendall(words.encode())
-        answer = own.recv(65536)
-        assert answer, "closed without an answer"
-        print(answer.decode(), end="")
+        response = own.recv(65536)
+        assert response, "closed without an answer"
+        print(response.decode(), end="")
 
 
 def _python() -> list[str]:

@@ -37,18 +37,18 @@ class ErrorCase:
             path, words = path.replace(f"@{name}", value), words.replace(f"@{name}", value)
             body = body.replace(f"@{name}", value) if isinstance(body, str) else body
         data = body.encode() if isinstance(body, str) else body
-        status, headers, answer = server.request(self.method, path, data, dict(self.headers))
-        envelope = json.loads(answer)
+        status, headers, response = server.request(self.method, path, data, dict(self.headers))
+        envelope = json.loads(response)
         if status == OPERATION:
             done = server.get(f"{headers['location']}/wait")
             assert done["status_code"] == 400, done
-            said = done["err"]
+            output = done["err"]
         else:
             assert (envelope["type"], envelope["error_code"]) == ("error", status), envelope
-            said = envelope["error"]
+            output = envelope["error"]
         beginning, dots, end = words.partition("...")
-        is_said = said.startswith(beginning) and said.endswith(end) if dots else said == words
-        assert is_said and status == self.code, f"{status} {said}"
+        is_said = output.startswith(beginning) and output.endswith(end) if dots else output == words
+        assert is_said and status == self.code, f"{status} {output}"
 
 
 def error_cases(*table: ErrorCase) -> pytest.MarkDecorator:

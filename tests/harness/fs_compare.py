@@ -67,11 +67,11 @@ def _acl() -> bytes:
 
 def describe(root: Path) -> Tree:
     """Describe `root` and every file below it. Hard links are not tracked: LXD's migration breaks them."""
-    found = {".": _facts(str(root))}
-    for folder, folders, files in os.walk(root):
-        paths = [f"{folder}/{name}" for name in (*folders, *files)]
-        found |= {os.path.relpath(path, root): _facts(path) for path in paths}
-    return found
+    result = {".": _facts(str(root))}
+    for directory, directories, files in os.walk(root):
+        paths = [f"{directory}/{name}" for name in (*directories, *files)]
+        result |= {os.path.relpath(path, root): _facts(path) for path in paths}
+    return result
 
 
 def _facts(path: str) -> dict[str, object]:
@@ -104,7 +104,7 @@ def _content(path: str, status: os.stat_result) -> object:
 
 def _data(path: str, size: int) -> list[tuple[int, int]]:
     """Return the data extents of a possibly sparse file."""
-    found, end = [], 0
+    result, end = [], 0
     with open(path, "rb") as file:
         while end < size:
             try:
@@ -112,8 +112,8 @@ def _data(path: str, size: int) -> list[tuple[int, int]]:
             except OSError:  # ENXIO: only a hole remains.
                 break
             end = os.lseek(file.fileno(), start, os.SEEK_HOLE)
-            found.append((start, end))
-    return found
+            result.append((start, end))
+    return result
 
 
 def differences(one: Tree, other: Tree) -> str:

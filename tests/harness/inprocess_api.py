@@ -178,7 +178,7 @@ async def cluster(directory: Path, count: int, routes: Sequence[ApiBlueprint] = 
 
     Each has an independent Raft log, so this exercises API traffic between members but not replication.
     """
-    shown, own = generate(), [generate() for _ in range(count)]
+    info, own = generate(), [generate() for _ in range(count)]
     records = [
         Member(
             number=number,
@@ -193,7 +193,7 @@ async def cluster(directory: Path, count: int, routes: Sequence[ApiBlueprint] = 
     ]
     async with trio.open_nursery() as nursery:
         sites = [
-            await _start(directory, nursery, record, records, pair, shown, routes)
+            await _start(directory, nursery, record, records, pair, info, routes)
             for record, pair in zip(records, own, strict=True)
         ]
         for site in sites:
@@ -272,10 +272,10 @@ async def _start(
 
 def _initial(own: Member, clustered: bool) -> Any:
     """Return the first transaction of a log in which the member is the only voter."""
-    draft = Tx(State())
-    draft.put(CLUSTERS, CLUSTER, Cluster(enabled=clustered))
-    _put(draft, own)
-    return draft.transaction("test", "TEST", 1)
+    tx = Tx(State())
+    tx.put(CLUSTERS, CLUSTER, Cluster(enabled=clustered))
+    _put(tx, own)
+    return tx.transaction("test", "TEST", 1)
 
 
 def _put(draft: Tx, member: Member) -> None:

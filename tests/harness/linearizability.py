@@ -58,8 +58,8 @@ def violations(history: Iterable[Operation]) -> dict[str, list[Operation]]:
     keys: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         keys[operation.key].append(operation)
-    ordered = {key: sorted(found, key=lambda one: one.invoked) for key, found in keys.items()}
-    return {key: found for key, found in ordered.items() if not is_linearizable(found)}
+    ordered = {key: sorted(result, key=lambda one: one.invoked) for key, result in keys.items()}
+    return {key: result for key, result in ordered.items() if not is_linearizable(result)}
 
 
 def is_linearizable(operations: Sequence[Operation]) -> bool:

@@ -11,8 +11,8 @@ from tests.harness.servers import PREFIX
 
 
 def voters(member: Daemon) -> list[str]:
-    found: list[str] = member.get("/internal/cluster/status")["raft"]["voters"]
-    return found
+    result: list[str] = member.get("/internal/cluster/status")["raft"]["voters"]
+    return result
 
 
 def join_at_once(cluster: Cluster, joiners: list[Daemon]) -> None:
@@ -44,10 +44,10 @@ def votes(member: Daemon) -> list[bool]:
 @pytest.fixture
 def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three voters, created anew for each test."""
-    made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "c")
+    created = Cluster(directory / short_name(tmp_path), 3, PREFIX + "c")
     try:
-        made.start().form()
-        within(15, "all three members are voters", lambda: len(voters(made[1])) == 3)
-        yield made
+        created.start().form()
+        within(15, "all three members are voters", lambda: len(voters(created[1])) == 3)
+        yield created
     finally:
-        made.stop()
+        created.stop()

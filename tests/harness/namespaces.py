@@ -124,8 +124,8 @@ class Switch:
 
     def bytes_transferred(self, number: int) -> int:
         """Return the total number of bytes that a host has sent and received."""
-        shown = run("ip", "-n", self.host(number).namespace, "-s", "-j", "link", "show", "eth0")
-        [link] = json.loads(shown)
+        info = run("ip", "-n", self.host(number).namespace, "-s", "-j", "link", "show", "eth0")
+        [link] = json.loads(info)
         return sum(int(link["stats64"][way]["bytes"]) for way in ("rx", "tx"))
 
     def _ends(self, number: int) -> list[list[str]]:

@@ -34,40 +34,40 @@ ROOT_ALONE = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}
 
 def cluster_with_program(program: str, directory: Path, letter: str) -> Generator[Cluster, None, None]:
     """Yield a three-member cluster with a pool and no network, running `program` as the daemon."""
-    made = Cluster(directory / letter, 3, PREFIX + letter)
-    for member in made.members:
+    created = Cluster(directory / letter, 3, PREFIX + letter)
+    for member in created.members:
         member.program = [sys.executable, "-c", program]
     try:
         profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
-        yield made.start().form(storage_pools=[POOL], profiles=[profile])
+        yield created.start().form(storage_pools=[POOL], profiles=[profile])
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """A three-member cluster with a pool, a bridge and the default profile."""
-    made = Cluster(directory / "c", 3, PREFIX + "c")
+    created = Cluster(directory / "c", 3, PREFIX + "c")
     try:
-        yield made.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
+        yield created.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
     """A standalone server in its own namespace, with a pool, a bridge and the default profile."""
-    made = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
+    created = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
     try:
-        made.start()
-        member = made[1]
+        created.start()
+        member = created[1]
         member.patch("/1.0", {"config": {"core.https_address": member.address, "core.trust_password": PASSWORD}})
         member.post("/1.0/storage-pools", POOL)
         member.post("/1.0/networks", BRIDGE)
         member.put("/1.0/profiles/default", PROFILE)
         yield member
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture(scope="session")
@@ -89,8 +89,8 @@ def cluster_fingerprint(cluster: Cluster, image: bytes) -> str:
 
 
 def _import_image(member: Daemon, image: bytes) -> str:
-    found: str = member.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
-    return found
+    result: str = member.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    return result
 
 
 def host_of(member: Daemon) -> Host:
@@ -102,17 +102,17 @@ def host_of(member: Daemon) -> Host:
 @contextmanager
 def server_pair(directory: Path, image: bytes, environment: dict[str, str]) -> Iterator[tuple[Daemon, Daemon]]:
     """Yield two standalone servers. The first has the image alias `bb` and the remotes `this` and `other`."""
-    made = Cluster(directory / "p", 2, PREFIX + "p", "10.98.0")
-    for member in made.members:
+    created = Cluster(directory / "p", 2, PREFIX + "p", "10.98.0")
+    for member in created.members:
         member.extra |= environment
     try:
-        made.start()
-        for member in made.members:
+        created.start()
+        for member in created.members:
             member.patch("/1.0", {"config": {"core.https_address": member.address, "core.trust_password": PASSWORD}})
             member.post("/1.0/storage-pools", POOL)
             member.post("/1.0/networks", BRIDGE)
             member.put("/1.0/profiles/default", PROFILE)
-        one, other = made.members
+        one, other = created.members
         done = one.call("POST", "/1.0/images", image)
         one.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
         one.lxc("remote", "add", "other", f"https://{other.address}", "--accept-certificate", f"--password={PASSWORD}")
@@ -120,11 +120,11 @@ def server_pair(directory: Path, image: bytes, environment: dict[str, str]) -> I
         one.lxc("remote", "add", "this", f"https://{one.address}", "--accept-certificate", f"--password={PASSWORD}")
         yield one, other
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture(scope="module")
 def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
     """Two servers without CRIU."""
-    with server_pair(directory, image, without_criu()) as made:
-        yield made
+    with server_pair(directory, image, without_criu()) as created:
+        yield created

@@ -38,9 +38,9 @@ def _on_host(kind: str, name: str) -> Volume:
 
 
 def _compare(what: str, found: Iterable[str], wanted: Iterable[str]) -> Iterator[str]:
-    there, needed = Counter(found), Counter(wanted)
-    yield from (f"{what} left over: {one}" for one in there - needed)
-    yield from (f"{what} lost: {one}" for one in needed - there)
+    present, needed = Counter(found), Counter(wanted)
+    yield from (f"{what} left over: {one}" for one in present - needed)
+    yield from (f"{what} lost: {one}" for one in needed - present)
 
 
 def _in_use(volumes: list[Volume]) -> list[Volume]:
@@ -49,16 +49,16 @@ def _in_use(volumes: list[Volume]) -> list[Volume]:
 
 def _lvm(pool: str, volumes: list[Volume]) -> Iterator[str]:
     names = [name_of(one) for one in volumes]
-    found = run("lvs", "--noheadings", "--options", "lv_name", "--select", "segtype!=thin-pool", pool).split()
-    yield from _compare("logical volume", found, names)
+    result = run("lvs", "--noheadings", "--options", "lv_name", "--select", "segtype!=thin-pool", pool).split()
+    yield from _compare("logical volume", result, names)
     nodes = (one for one in _nodes() if one.startswith(f"{pool}-") and "ThinPool" not in one)
     yield from _compare("dm node", nodes, (f"{pool}-{name.replace('-', '--')}" for name in names))
     yield from _compare("loop device", (one for one in _loops() if one == f"{pool}.img"), [f"{pool}.img"])
 
 
 def _zfs(pool: str, volumes: list[Volume]) -> Iterator[str]:
-    found = run("zfs", "list", "-H", "-r", "-o", "name", pool).split()
-    datasets = (one.replace(":", "/") for one in found if one.count("/") > 1)
+    result = run("zfs", "list", "-H", "-r", "-o", "name", pool).split()
+    datasets = (one.replace(":", "/") for one in result if one.count("/") > 1)
     yield from _compare("dataset", datasets, (f"{pool}/{one.path}" for one in volumes))
     snapshots = run("zfs", "list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", pool).splitlines()
     yield from _compare("snapshot of ZFS", (one for one in snapshots if one.endswith("off")), [])
@@ -70,9 +70,9 @@ def _ceph(pool: str, volumes: list[Volume]) -> Iterator[str]:
 
     long = json.loads(run("rbd", "ls", "--long", "--format", "json", pool, check=False))
     origins = {one["parent"]["image"] for one in long if "parent" in one}
-    found = (re.sub(r"^(image_\w{64})_\w+", r"\1", one) for one in run("rbd", "ls", pool).split())
+    result = (re.sub(r"^(image_\w{64})_\w+", r"\1", one) for one in run("rbd", "ls", pool).split())
     wanted = [*map(name, volumes), f"lxd_{pool}", *(one for one in origins if one.startswith("zombie_"))]
-    yield from _compare("RBD image", found, wanted)
+    yield from _compare("RBD image", result, wanted)
     yield from _compare("snapshot of RBD", (one["image"] for one in long if "snapshot" in one), [])
     yield from _compare("mapping", _mappings(), map(name, _in_use(volumes)))
 

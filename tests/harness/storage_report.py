@@ -14,8 +14,8 @@ _OUTCOMES = {"passed": "passed", "skipped": "-", "failed": "FAILED", "error": "F
 
 def record_capabilities(kind: str, pool: Driver) -> None:
     """Add a column with the capabilities of a pool type."""
-    said = asdict(pool.capabilities) | {"shared": pool.is_shared, "streams": isinstance(pool, StreamingDriver)}
-    for name, value in said.items():
+    output = asdict(pool.capabilities) | {"shared": pool.is_shared, "streams": isinstance(pool, StreamingDriver)}
+    for name, value in output.items():
         _rows[f"`{name}`"][kind] = "yes" if value else "no"
 
 

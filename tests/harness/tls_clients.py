@@ -28,9 +28,9 @@ except OSError:
 def curl(server: Daemon, *argv: str, pair: tuple[Path, Path] | None = None) -> tuple[int, dict[str, object]]:
     """Send a request over TLS from the server's namespace and return the status and the JSON body."""
     assert server.host is not None
-    shown = ["--cert", str(pair[0]), "--key", str(pair[1])] if pair else []
+    info = ["--cert", str(pair[0]), "--key", str(pair[1])] if pair else []
     done = subprocess.run(
-        [*server.host.enter, "curl", "-sk", "-w", "\n%{http_code}", *shown, *argv], capture_output=True, timeout=60
+        [*server.host.enter, "curl", "-sk", "-w", "\n%{http_code}", *info, *argv], capture_output=True, timeout=60
     )
     body, _newline, status = done.stdout.decode().rpartition("\n")
     return int(status), json.loads(body) if body else {}

@@ -86,13 +86,13 @@ def main() -> None:
     """Launch a container and print the files."""
     with tempfile.TemporaryDirectory(prefix="lxdn-stops-", dir="/tmp") as directory:
         Path(directory).chmod(0o711)
-        made = Cluster(Path(directory) / "s", 1, f"st{os.getpid():x}", "10.105.0")
-        made[1].program = [sys.executable, "-m", "tests.harness.trace_launch"]
-        made[1].extra |= {"PYTHONPATH": os.pathsep.join(["src", "."]), _NOTES: f"{directory}/notes"}
+        created = Cluster(Path(directory) / "s", 1, f"st{os.getpid():x}", "10.105.0")
+        created[1].program = [sys.executable, "-m", "tests.harness.trace_launch"]
+        created[1].extra |= {"PYTHONPATH": os.pathsep.join(["src", "."]), _NOTES: f"{directory}/notes"}
         try:
-            calls = _launch(made.start()[1], Path(directory) / "notes")
+            calls = _launch(created.start()[1], Path(directory) / "notes")
         finally:
-            made.stop()
+            created.stop()
     leading = {caller for caller, called in calls if caller != called} - {"-"}
     passed = leading | {called for _, called in calls}
     print("\n".join([*sorted(leading), "", *sorted(passed - leading)]))

@@ -277,7 +277,7 @@ def test_backslash_in_snapshot_name_is_not_a_tar_escape(server: Daemon, fingerpr
     server.post(f"{URL}/slanted/backups", {"name": "b", "compression_algorithm": "none"})
     content = server.request("GET", f"{URL}/slanted/backups/b/export")[2]
     server.lxc("delete", "slanted")
-    with tarfile.open(fileobj=io.BytesIO(content)) as made:
-        assert f"backup/snapshots/{name}/rootfs" in made.getnames()
+    with tarfile.open(fileobj=io.BytesIO(content)) as created:
+        assert f"backup/snapshots/{name}/rootfs" in created.getnames()
     server.call("POST", URL, content, HEADERS)
     server.lxc("delete", "slanted")

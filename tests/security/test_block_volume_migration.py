@@ -44,9 +44,9 @@ def push_volume(
     source = {"type": "migration", "mode": "push", "refresh": True}
     config = {"size": str(size), **(keys or {})}
     wanted = {"name": "disk", "content_type": "block", "config": config, "source": source}
-    made = json.loads(server.request("POST", VOLUMES, wanted)[2])["metadata"]
-    trio.run(_send, server, made, Header(BLOCK, snapshots=tuple(snapshots)))
-    error = server.get(f"/1.0/operations/{made['id']}/wait")["err"]
+    created = json.loads(server.request("POST", VOLUMES, wanted)[2])["metadata"]
+    trio.run(_send, server, created, Header(BLOCK, snapshots=tuple(snapshots)))
+    error = server.get(f"/1.0/operations/{created['id']}/wait")["err"]
     assert not error, error
 
 

@@ -80,13 +80,13 @@ def test_mac_filter_drops_spoofed_frames(guest: Guest) -> None:
     guest.add_devices(eth0=BRIDGED_NIC | {"security.mac_filtering": "true"})
     guest.power("start")
     own, foreign = (udp_datagram("0.0.0.0", "255.255.255.255", word) for word in (b"own", b"foreign"))
-    heard = received_by_host(
+    received = received_by_host(
         guest,
         ethernet_frame(BROADCAST, own),
         ethernet_frame(BROADCAST, foreign, FOREIGN_MAC),
         ethernet_frame(PAST_BRIDGE, foreign, FOREIGN_MAC),
     )
-    assert (heard, FOREIGN_MAC in run(*enter_command(guest), "bridge", "fdb")) == (["own"], False)
+    assert (received, FOREIGN_MAC in run(*enter_command(guest), "bridge", "fdb")) == (["own"], False)
 
 
 @pytest.mark.parametrize("moment", [*_STARTS, "plugged"])
@@ -99,20 +99,20 @@ def test_mac_filter_cannot_be_bypassed_with_ifb(guest: Guest, moment: str) -> No
     _start_again(guest, moment)
     python = inside(guest)
     enter = python[: python.index("/usr/bin/python3")]
-    made = subprocess.run([*enter, "ip", "link", "add", "i0", "up", "type", "ifb"], capture_output=True, text=True)
-    if "Unknown device type" in made.stderr:
+    created = subprocess.run([*enter, "ip", "link", "add", "i0", "up", "type", "ifb"], capture_output=True, text=True)
+    if "Unknown device type" in created.stderr:
         pytest.skip("this kernel has no ifb")
-    made.check_returncode()
+    created.check_returncode()
     chain = 'chain out { type filter hook egress device "eth0" priority 0; meta mark 0 meta mark set 1 fwd to "i0"; }'
     run(*enter, "nft", f"table netdev own {{ {chain}; }}")
     own, past = (udp_datagram("0.0.0.0", "255.255.255.255", word) for word in (b"own", b"past"))
     targets = [PAST_BRIDGE[:5] + bytes([last]) for last in range(16)]
-    heard = received_by_host(
+    received = received_by_host(
         guest,
         ethernet_frame(BROADCAST, own),
         *(ethernet_frame(one, past, mac) for one in targets for mac in (OWN_MAC, FOREIGN_MAC)),
     )
-    assert (heard, FOREIGN_MAC in run(*enter_command(guest), "bridge", "fdb")) == (["own"], False)
+    assert (received, FOREIGN_MAC in run(*enter_command(guest), "bridge", "fdb")) == (["own"], False)
 
 
 @pytest.fixture

@@ -91,9 +91,9 @@ def test_foreign_subvolume_cannot_be_deleted_through_shifted_root(guest: Guest, 
     server.post(f"{guest.url}/backups", {"name": "b"})
     files = server.request("GET", f"{guest.url}/backups/b/export")[2]
     server.lxc("delete", guest.name)
-    said = {"volatile.last_state.idmap": encode(Range(0, 65536).full_map())}
+    output = {"volatile.last_state.idmap": encode(Range(0, 65536).full_map())}
     root = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
-    backup = forged(files, guest.name, {"config": said, "devices": root})
+    backup = forged(files, guest.name, {"config": output, "devices": root})
     server.call("POST", "/1.0/containers", backup, HEADERS | {"X-LXD-pool": "fast"})
     guest.power("start")
     assert guest.run("mkdir -p /srv; stat -c %u:%g /srv /bin/busybox") == (0, "0:0\n0:0\n")

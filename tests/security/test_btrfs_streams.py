@@ -96,8 +96,8 @@ def test_backup_stream_cannot_use_other_container_as_parent(server: Daemon, gues
 async def _send(server: Daemon, made: dict[str, Any], header: Header, streams: Sequence[bytes]) -> None:
     async with operation_websockets(server, made) as sockets:
         await sockets["control"].send_message(encode_header(header))
-        answer = await sockets["control"].get_message()
-        assert isinstance(answer, bytes) and decode_header(answer).fs == BTRFS
+        response = await sockets["control"].get_message()
+        assert isinstance(response, bytes) and decode_header(response).fs == BTRFS
         with suppress(ConnectionClosed):
             for one in streams:
                 await sockets["fs"].send_message(one)
@@ -121,10 +121,12 @@ def push_container(
     source = {"type": "migration", "mode": "push", "live": HAS_CRIU}
     devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
     wanted = {"name": "thief", "architecture": "x86_64", "source": source, "devices": devices}
-    made = json.loads(server.request("POST", "/1.0/containers", wanted)[2])["metadata"]
+    created = json.loads(server.request("POST", "/1.0/containers", wanted)[2])["metadata"]
     features = frozenset({"migration_header", "header_subvolumes"}) if listed else frozenset[str]()
-    trio.run(_send, server, made, Header(fs=BTRFS, idmap=idmap, snapshots=snapshots, btrfs_features=features), streams)
-    if error := server.get(f"/1.0/operations/{made['id']}/wait")["err"]:
+    trio.run(
+        _send, server, created, Header(fs=BTRFS, idmap=idmap, snapshots=snapshots, btrfs_features=features), streams
+    )
+    if error := server.get(f"/1.0/operations/{created['id']}/wait")["err"]:
         raise ApiError(error, 400)
 
 
@@ -184,9 +186,9 @@ def test_migrated_nested_subvolume_cannot_escape_through_symlink(server: Daemon,
         stream(command(MKFILE, _15=b"evil", _3=number)),
     )
     for place in ("/out", "/out/more", "/" + "../" * 20 + str(outside.path), f"/$(touch {outside.path}/evil)"):
-        said = json.dumps({"subvolumes": [{"path": "/", "snapshot": ""}, {"path": place, "snapshot": ""}]}).encode()
+        output = json.dumps({"subvolumes": [{"path": "/", "snapshot": ""}, {"path": place, "snapshot": ""}]}).encode()
         with suppress(ApiError):
-            push_container(server, said, whole, inner, listed=True)
+            push_container(server, output, whole, inner, listed=True)
             server.delete("/1.0/containers/thief")
         assert outside.is_untouched()
 

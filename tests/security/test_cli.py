@@ -63,8 +63,8 @@ def join(server: Daemon, folder: Path, name: str, version: str = "") -> int:
 def test_status_and_history_escape_control_characters_of_joiner(server: Daemon, tmp_path: Path) -> None:
     assert join(server, tmp_path, "[hidden]\u200b", "[/x]\x1b[2K\x1b[1A") == 200
     for style in ("table", "csv"):
-        said = server.command("cluster", "status", "--format", style).stdout.decode()
-        assert r"[hidden]\u200b" in said
-        assert "\x1b" not in said
+        output = server.command("cluster", "status", "--format", style).stdout.decode()
+        assert r"[hidden]\u200b" in output
+        assert "\x1b" not in output
     history = server.command("history", "--diff", "--since", "0").stdout.decode()
     assert r"[hidden]\u200b" in history and "\u200b" not in history

@@ -22,9 +22,9 @@ def monitor(guest: Guest) -> int:
     """Start the container with a device and return the PID of its monitor."""
     guest.add_devices(node={"type": "unix-char", "path": "/dev/node", "major": "10", "minor": "237"})
     guest.power("start")
-    found = parent(guest.server.get(f"{guest.url}/state")["pid"])
-    assert found is not None
-    return found
+    result = parent(guest.server.get(f"{guest.url}/state")["pid"])
+    assert result is not None
+    return result
 
 
 def lxc(guest: Guest, *words: str) -> subprocess.CompletedProcess[bytes]:

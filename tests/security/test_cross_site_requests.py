@@ -92,8 +92,8 @@ def test_revoking_origin_cancels_operations_on_other_members(cluster: Cluster, t
     one.patch("/1.0", {"config": {"core.https_allowed_origin": "https://evil"}})
     one.post("/1.0/containers?target=m2", {"name": "far", "source": {"type": "none"}})
     asked = ("-HOrigin: https://evil", "-d", '{"migration": true}', f"{url}/1.0/containers/far")
-    made: Any = curl(one, *asked, pair=(tmp_path / "browser.crt", tmp_path / "browser.key"))[1]
+    created: Any = curl(one, *asked, pair=(tmp_path / "browser.crt", tmp_path / "browser.key"))[1]
     one.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
     cluster[2].get("/1.0/profiles")  # Make sure that this member has applied the change.
-    socket = f"{url}{made['operation']}/websocket?secret={made['metadata']['metadata']['control']}"
+    socket = f"{url}{created['operation']}/websocket?secret={created['metadata']['metadata']['control']}"
     assert curl(one, "-m3", "-o/dev/null", *(f"-H{header}" for header in _UPGRADE), socket)[0] == 403

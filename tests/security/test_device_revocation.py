@@ -129,9 +129,9 @@ def bus(guest: Guest, profile: str) -> Iterator[Bus]:
         if not Path("/dev/bus").exists():
             Path("/dev/bus").mkdir()
             undo.callback(Path("/dev/bus").rmdir)
-        for folder in ("/sys/bus", "/dev/bus"):
-            run("nsenter", f"--target={pid}", "--mount", "mount", "-t", "tmpfs", "none", folder)
-            undo.callback(run, "nsenter", f"--target={pid}", "--mount", "umount", "--lazy", folder)
+        for directory in ("/sys/bus", "/dev/bus"):
+            run("nsenter", f"--target={pid}", "--mount", "mount", "-t", "tmpfs", "none", directory)
+            undo.callback(run, "nsenter", f"--target={pid}", "--mount", "umount", "--lazy", directory)
         yield Bus(Path(f"/proc/{pid}/root"))
 
 
@@ -215,7 +215,7 @@ def test_profile_device_is_denied_despite_hung_fuse(guest: Guest, profile: str, 
 def test_mount_thread_imports_modules_from_host(guest: Guest) -> None:
     """Python can collect garbage in any thread, and imports codecs to print errors that occur during that."""
     guest.power("start")
-    init, found = Process.open(guest.server.get(f"{guest.url}/state")["pid"]), list[bool]()
+    init, result = Process.open(guest.server.get(f"{guest.url}/state")["pid"]), list[bool]()
     assert init is not None
-    _run_in_mount_namespace(init, lambda: found.append(os.access(os.__file__, os.R_OK)))
-    assert found == [True]
+    _run_in_mount_namespace(init, lambda: result.append(os.access(os.__file__, os.R_OK)))
+    assert result == [True]

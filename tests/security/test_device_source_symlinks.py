@@ -52,8 +52,8 @@ def test_disk_source_symlink_outside_pool_is_followed(guest: Guest, outside: Out
 def test_proxy_does_not_connect_through_symlink_in_pool(guest: Guest) -> None:
     """The proxy connects as host root, so the container could control the daemon through its socket."""
     guest.power("start")
-    there = f"unix:{guest.rootfs}/app"
-    guest.add_devices(px={"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "connect": there})
+    present = f"unix:{guest.rootfs}/app"
+    guest.add_devices(px={"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "connect": present})
     inside = ["nsenter", "--net", "--target", str(guest.server.get(f"{guest.url}/state")["pid"])]
     assert guest.run(f"ln -s {guest.server.directory}/unix.socket /app") == (0, "")
     with pytest.raises(AssertionError, match="closed without an answer|reset"):

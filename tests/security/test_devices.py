@@ -74,29 +74,29 @@ def test_disk_with_device_node_source_is_usable(guest: Guest) -> None:
 
 
 def test_disk_with_directory_of_device_nodes_is_usable(guest: Guest) -> None:
-    folder = Path(tempfile.mkdtemp(dir="/dev"))
+    directory = Path(tempfile.mkdtemp(dir="/dev"))
     try:
-        folder.chmod(0o755)
-        os.mknod(folder / "loops", stat.S_IFCHR, LOOPS.stat().st_rdev)
-        (folder / "loops").chmod(0o666)
-        guest.add_devices(nodes={"type": "disk", "source": str(folder), "path": "/nodes"})
+        directory.chmod(0o755)
+        os.mknod(directory / "loops", stat.S_IFCHR, LOOPS.stat().st_rdev)
+        (directory / "loops").chmod(0o666)
+        guest.add_devices(nodes={"type": "disk", "source": str(directory), "path": "/nodes"})
         guest.power("start")
         assert guest.run(": </nodes/loops") == (0, "")
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def test_symlink_in_disk_under_dev_grants_no_device(guest: Guest) -> None:
     """Otherwise anyone who can write to /dev/shm could choose the devices that the container may use."""
-    folder = Path(tempfile.mkdtemp(dir="/dev/shm"))
+    directory = Path(tempfile.mkdtemp(dir="/dev/shm"))
     try:
-        (folder / "link").symlink_to(LOOPS)
+        (directory / "link").symlink_to(LOOPS)
         add_device_node(guest, "brought", LOOPS)
-        guest.add_devices(shared={"type": "disk", "source": str(folder), "path": "/shared", "recursive": "true"})
+        guest.add_devices(shared={"type": "disk", "source": str(directory), "path": "/shared", "recursive": "true"})
         guest.power("start")
         assert "not permitted" in guest.run(": </brought")[1]
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 @pytest.fixture
@@ -180,8 +180,8 @@ def test_read_only_hotplug_is_rejected_if_init_left_its_user_namespace(guest: Gu
 def test_read_only_root_cannot_be_remounted_writable(guest: Guest) -> None:
     guest.add_devices(root={"type": "disk", "path": "/", "pool": "default", "readonly": "true"})
     guest.power("start")
-    status, shown = guest.run("mount -o remount,bind,rw /; mount -o remount,rw /; echo x >/new")
-    assert status == 1 and shown.endswith("sh: can't create /new: Read-only file system\n")
+    status, info = guest.run("mount -o remount,bind,rw /; mount -o remount,rw /; echo x >/new")
+    assert status == 1 and info.endswith("sh: can't create /new: Read-only file system\n")
 
 
 def test_read_only_volume_cannot_be_remounted_writable(guest: Guest) -> None:
@@ -194,8 +194,8 @@ def test_read_only_volume_cannot_be_remounted_writable(guest: Guest) -> None:
         assert guest.run("echo mine >/mnt/vol/f")[0] == 0
         guest.add_devices(vol=disk | {"readonly": "true"})
         for _ in ("plugged", "from the start"):
-            status, shown = guest.run("mount -o remount,bind,rw /mnt/vol; cat /mnt/vol/f; echo x >/mnt/vol/f")
-            assert status == 1 and "mine" in shown and shown.endswith("Read-only file system\n")
+            status, info = guest.run("mount -o remount,bind,rw /mnt/vol; cat /mnt/vol/f; echo x >/mnt/vol/f")
+            assert status == 1 and "mine" in info and info.endswith("Read-only file system\n")
             guest.power("restart")
     finally:
         guest.power("stop")
@@ -267,9 +267,9 @@ def test_forged_interface_is_not_returned_to_host_on_stop(guest: Guest) -> None:
         run(*inside, "ip", "link", "del", "phys0")
         run(*inside, *f"ip link add false0 index {number} type veth peer name ear netns {keeper.pid}".split())
         guest.power("stop")
-        found = run(*host, "ip", "link")
+        result = run(*host, "ip", "link")
     run(*host, "ip", "link", "del", "below0")
-    assert "own0" not in found
+    assert "own0" not in result
 
 
 def test_host_bridge_is_not_mistaken_for_forged_interface(guest: Guest) -> None:
@@ -280,7 +280,7 @@ def test_host_bridge_is_not_mistaken_for_forged_interface(guest: Guest) -> None:
     guest.power("start")
     run(*host, "ip", "link", "add", "own0", "type", "bridge")
     guest.power("stop")
-    found = run(*host, "ip", "link", "show", "type", "bridge")
+    result = run(*host, "ip", "link", "show", "type", "bridge")
     for name in ("own0", "own1"):
         run(*host, "ip", "link", "del", name, check=False)
-    assert "own0" in found
+    assert "own0" in result

@@ -29,17 +29,17 @@ def blank(file: Path) -> Iterator[Path]:
     """Yield an empty loop device."""
     file.touch()
     os.truncate(file, _SIZE)
-    found = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
+    result = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
     try:
-        yield Path(found)
+        yield Path(result)
     finally:
-        subprocess.run(["losetup", "--detach", found], check=True)
+        subprocess.run(["losetup", "--detach", result], check=True)
 
 
 @pytest.fixture
 def device(tmp_path: Path) -> Iterator[Path]:
-    with blank(tmp_path / "disk") as found:
-        yield found
+    with blank(tmp_path / "disk") as result:
+        yield result
 
 
 def raid_superblock() -> bytes:

@@ -60,10 +60,10 @@ def test_file_api_does_not_open_fuse_files(guest: Guest, fuse: None) -> None:
         closing(UnixConnection(str(guest.server.socket), 10)) as client,
     ):
         client.request("GET", f"{guest.url}/files?path=/mnt/file")
-        answer = client.getresponse()  # The body is not read yet.
+        response = client.getresponse()  # The body is not read yet.
         guest.server.request("POST", f"{guest.url}/snapshots", {"name": "first"}, timeout=5)
         assert all(guest.server.request("GET", "/1.0", timeout=5)[0] == 200 for _ in range(30))
-        assert b"overlay" in answer.read()
+        assert b"overlay" in response.read()
 
 
 @pytest.mark.parametrize("way", ["-T", "-t"])
@@ -117,10 +117,10 @@ def test_hung_listing_of_cgroup_does_not_block_uncached_lookups(guest: Guest, fu
 
 def find(command: bytes) -> int | None:
     """Return the PID of the process with the given command line."""
-    for folder in Path("/proc").glob("[0-9]*"):
+    for directory in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if (folder / "cmdline").read_bytes() == command:
-                return int(folder.name)
+            if (directory / "cmdline").read_bytes() == command:
+                return int(directory.name)
     return None
 
 

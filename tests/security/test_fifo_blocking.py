@@ -34,12 +34,12 @@ def test_container_that_blocks_snapshot_can_be_stopped(server: Daemon, guest: Gu
     guest.power("start")
     (guest.rootfs / "1").write_bytes(os.urandom(4 << 20))
     (guest.rootfs / "2").write_text("soon a pipe")
-    _, _, answer = server.request("POST", f"{guest.url}/snapshots", {"name": "held"})
+    _, _, response = server.request("POST", f"{guest.url}/snapshots", {"name": "held"})
     arriving = server.directory / "storage-pools/default/snapshots/evil/held/rootfs"
     within(10, "the first file arrives", lambda: list(arriving.glob(".1.*")))
     (guest.rootfs / "2").unlink()
     os.mkfifo(guest.rootfs / "2")
-    operation = json.loads(answer)["operation"]
+    operation = json.loads(response)["operation"]
     held = server.get(f"{operation}/wait?timeout=2")
     assert held["status"] == "Running"
     guest.power("stop")

@@ -94,14 +94,14 @@ def test_push_into_devlxd_directory_is_rejected(guest: Guest) -> None:
 
 def test_file_push_race_does_not_open_device(guest: Guest) -> None:
     """The host can open devices that the container cannot. Opening a watchdog reboots the host."""
-    folder = guest.rootfs / "root"
-    os.mknod(folder / "node", stat.S_IFCHR | 0o666, DEVICE.stat().st_rdev)
+    directory = guest.rootfs / "root"
+    os.mknod(directory / "node", stat.S_IFCHR | 0o666, DEVICE.stat().st_rdev)
     guest.power("start")
     libc = ctypes.CDLL(None)
     watch = libc.inotify_init1(os.O_NONBLOCK)
-    assert libc.inotify_add_watch(watch, os.fsencode(folder / "node"), _IN_OPEN) > 0
+    assert libc.inotify_add_watch(watch, os.fsencode(directory / "node"), _IN_OPEN) > 0
     with open(watch, "rb", buffering=0) as opened:
-        with subprocess.Popen([sys.executable, "-c", _COME, folder], stdout=subprocess.PIPE) as swapping:
+        with subprocess.Popen([sys.executable, "-c", _COME, directory], stdout=subprocess.PIPE) as swapping:
             assert swapping.stdout is not None and swapping.stdout.readline()
             for _ in range(300):
                 guest.server.request("POST", f"{guest.url}/files?path=/root/new", b"", {"X-LXD-type": "file"})
@@ -110,10 +110,10 @@ def test_file_push_race_does_not_open_device(guest: Guest) -> None:
 
 
 def test_directory_listing_size_is_limited(guest: Guest) -> None:
-    folder = guest.rootfs / "root/many"
-    folder.mkdir()
+    directory = guest.rootfs / "root/many"
+    directory.mkdir()
     for number in range(100_001):
-        os.mknod(folder / str(number))
+        os.mknod(directory / str(number))
     with pytest.raises(ApiError, match="more than 100000 files"):
         guest.server.get(f"{guest.url}/files?path=/root/many")
 
@@ -130,11 +130,11 @@ def test_push_and_delete_obey_container_root_permissions(guest: Guest, outside: 
     guest.add_devices(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
     guest.power("start")
     assert guest.run("ln -s /mnt /root/keys") == (0, "")
-    url, folder = f"{guest.url}/files?path=/root/keys/", {"X-LXD-type": "directory"}
+    url, directory = f"{guest.url}/files?path=/root/keys/", {"X-LXD-type": "directory"}
     requests: tuple[tuple[str, str, dict[str, str]], ...] = (
         ("POST", "secret", {}),
         ("POST", "new", {}),
-        ("POST", "new", folder),
+        ("POST", "new", directory),
         ("DELETE", "secret", {}),
     )
     for method, name, headers in requests:

@@ -27,8 +27,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def odd_mount(guest: Guest) -> Iterator[None]:
     """A mount point whose name is not valid UTF-8. Any user can create one with `fusermount`."""
-    with tempfile.TemporaryDirectory(prefix="lxdn-odd-", dir="/tmp") as folder:
-        name = os.fsencode(folder) + b"/\xff"
+    with tempfile.TemporaryDirectory(prefix="lxdn-odd-", dir="/tmp") as directory:
+        name = os.fsencode(directory) + b"/\xff"
         os.mkdir(name)  # noqa: PTH102 - pathlib takes no bytes
         inside = host_of(guest.server).enter
         subprocess.run([*inside, "mount", "-t", "tmpfs", "none", name], check=True)
@@ -186,8 +186,8 @@ def test_local_users_cannot_list_state_directories(guest: Guest) -> None:
     """Listing a directory into a buffer backed by hung FUSE would block the daemon's next write to it."""
     guest.power("start")
     top = guest.server.directory
-    folders = [top, *(one for pattern in ("*", "*/*", "*/*/*") for one in top.glob(pattern) if one.is_dir())]
-    assert [one for one in folders if _is_readable_by(12345, one)] == []
+    directories = [top, *(one for pattern in ("*", "*/*", "*/*/*") for one in top.glob(pattern) if one.is_dir())]
+    assert [one for one in directories if _is_readable_by(12345, one)] == []
     assert _is_readable_by((top / "networks/lxdbr0/dnsmasq.pid").stat().st_uid, top / "networks/lxdbr0/dnsmasq.hosts")
 
 
@@ -223,8 +223,8 @@ def test_symlinked_state_directory_is_restricted(tmp_path: Path) -> None:
 def test_daemon_rejects_shared_log_directory(directory: Path, name: str, owner: int, mode: int) -> None:
     """The daemon could delete other programs' logs, and a local user could make it truncate any file."""
     daemon, shared = Daemon(directory / f"linked{mode}"), directory / f"log{mode}"
-    for folder in (daemon.directory, shared, shared / "c1", shared / name):
-        folder.mkdir(mode=0o700, exist_ok=True)
+    for subdirectory in (daemon.directory, shared, shared / "c1", shared / name):
+        subdirectory.mkdir(mode=0o700, exist_ok=True)
     (daemon.directory / "logs").symlink_to(shared)
     check_dedicated_directory(daemon.directory / "logs")
     os.chown(shared / name, owner, 0)

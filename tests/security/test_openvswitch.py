@@ -29,18 +29,18 @@ _CONFIG = {"bridge.driver": "openvswitch", "ipv4.address": "10.95.0.1/24", "ipv6
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
     """A server whose network uses Open vSwitch."""
-    made = Cluster(directory / "w", 1, PREFIX + "w", "10.97.0")
-    made[1].extra = {"OVS_RUNDIR": str(directory / "ovs")}
+    created = Cluster(directory / "w", 1, PREFIX + "w", "10.97.0")
+    created[1].extra = {"OVS_RUNDIR": str(directory / "ovs")}
     switch = None
     try:
-        made.start()
-        switch = OpenVSwitch(directory / "ovs", host_of(made[1]).enter)
-        made[1].post("/1.0/storage-pools", POOL)
-        made[1].post("/1.0/networks", {"name": "lxdbr0", "config": _CONFIG})
-        made[1].put("/1.0/profiles/default", PROFILE)
-        yield made[1]
+        created.start()
+        switch = OpenVSwitch(directory / "ovs", host_of(created[1]).enter)
+        created[1].post("/1.0/storage-pools", POOL)
+        created[1].post("/1.0/networks", {"name": "lxdbr0", "config": _CONFIG})
+        created[1].put("/1.0/profiles/default", PROFILE)
+        yield created[1]
     finally:
-        made.stop()
+        created.stop()
         if switch:
             switch.stop()
 

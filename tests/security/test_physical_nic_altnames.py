@@ -65,9 +65,9 @@ def test_forged_interface_with_host_name_as_altname_is_not_returned(guest: Guest
         run(*inside, *f"ip link add false0 index {number} type veth peer name ear netns {keeper.pid}".split())
         run(*inside, "ip", "link", "property", "add", "dev", "false0", "altname", "own0")
         guest.power("stop")
-        found = run(*ip)
+        result = run(*ip)
     run(*ip, "del", "below0")
-    assert "own0" not in found
+    assert "own0" not in result
 
 
 @pytest.mark.parametrize("is_false", [False, True])
@@ -89,10 +89,10 @@ def test_nic_returns_if_another_nic_has_its_name_as_altname(guest: Guest, is_fal
     run(*inside, "property", "add", "dev", "phys0", "altname", "taken0")
     run(*inside, "property", "add", "dev", "phys1", "altname", "own0")
     guest.power("stop")
-    found = run(*ip)
+    result = run(*ip)
     run(*ip, "del", "taken0", check=False)
     run(*ip, "del", "below0")
-    assert ("altname" in found, "own0@below0" in found) == (False, not is_false)
+    assert ("altname" in result, "own0@below0" in result) == (False, not is_false)
 
 
 @pytest.mark.usefixtures("lent")

@@ -24,12 +24,12 @@ _SPOIL = "ip link set phys0 arp off promisc on allmulticast on multicast off gro
 @pytest.fixture
 def before(guest: Guest) -> Iterator[dict[str, Any]]:
     """Create `own0` and `own1` for passthrough, and yield the state of the host's interfaces."""
-    there = _links(guest)
+    present = _links(guest)
     for one in "01":
         _host(guest, f"ip link add own{one} type veth peer name far{one}")
     _host(guest, "ip link property add dev own0 altname second0 && ip link set own1 alias uplink group 3 arp off up")
     yield _links(guest)
-    for name in _links(guest).keys() - there.keys():
+    for name in _links(guest).keys() - present.keys():
         _host(guest, f"ip link del {name} || true")
 
 
@@ -193,8 +193,8 @@ def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, An
     first = _init(guest)
     guest.run("reboot -f")
     within(20, "the container has rebooted", lambda: _init(guest) not in (0, -1, first))
-    shown = _inside(guest, "ip address show up dev phys0")
-    assert all(words in shown for words in ("192.0.2.7/24", "00:16:3e:00:00:99", "mtu 1400", "altname second0"))
+    info = _inside(guest, "ip address show up dev phys0")
+    assert all(words in info for words in ("192.0.2.7/24", "00:16:3e:00:00:99", "mtu 1400", "altname second0"))
     assert _links(guest).keys() == before.keys() - {"own0"}
     guest.power("stop")
     assert _links(guest) == before
@@ -205,11 +205,11 @@ def test_nic_returns_with_state_files_of_earlier_release(guest: Guest, before: d
     guest.power("start")
     guest.add_devices(own=NIC | {"mtu": "1300"})
     guest.server.kill()
-    folder = guest.server.directory / "devices" / guest.name
-    (folder / "lent.own.own0").unlink(missing_ok=True)
-    plugged = json.loads((folder / "plugged").read_text())
+    directory = guest.server.directory / "devices" / guest.name
+    (directory / "lent.own.own0").unlink(missing_ok=True)
+    plugged = json.loads((directory / "plugged").read_text())
     plugged["own"]["parts"][0] |= {"token": "", "settings": ""}
-    (folder / "plugged").write_text(json.dumps(plugged))
+    (directory / "plugged").write_text(json.dumps(plugged))
     guest.server.start().wait_ready()
     guest.power("stop")
     assert _links(guest) == before

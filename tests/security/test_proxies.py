@@ -40,13 +40,13 @@ def process(box: Guest) -> Path:
 
 def test_proxy_runs_unprivileged_outside_container(box: Guest) -> None:
     box.add_devices(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:80"})
-    found = process(box)
-    status = dict(line.split(":\t", 1) for line in (found / "status").read_text().splitlines())
+    result = process(box)
+    status = dict(line.split(":\t", 1) for line in (result / "status").read_text().splitlines())
     assert (status["Uid"].split(), status["Groups"].strip(), status["NoNewPrivs"]) == (["65534"] * 4, "", "1")
     assert {status[kind] for kind in ("CapInh", "CapPrm", "CapEff", "CapAmb")} == {"0" * 16}
     assert box.server.process is not None
     for kind in ("mnt", "pid", "user"):
-        assert (found / "ns" / kind).readlink() == Path(f"/proc/{box.server.process.pid}/ns/{kind}").readlink()
+        assert (result / "ns" / kind).readlink() == Path(f"/proc/{box.server.process.pid}/ns/{kind}").readlink()
 
 
 async def test_proxy_imports_no_python_module_from_container(box: Guest, tmp_path: Path) -> None:
@@ -130,17 +130,17 @@ def test_container_bound_proxy_does_not_replace_host_socket(box: Guest, outside:
 
     If the socket were replaced, host services would connect to the container.
     """
-    there = outside.path / "there"
+    present = outside.path / "there"
     with socket.socket(socket.AF_UNIX) as own:
-        own.bind(str(there))
-    before = there.stat()
+        own.bind(str(present))
+    before = present.stat()
     box.add_devices(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
     assert box.run("ln -s /mnt /run/app")[0] == 0
     with pytest.raises(ApiError, match="Permission denied"):
         box.add_devices(
             px={"type": "proxy", "listen": "unix:/run/app/there", "connect": "tcp:127.0.0.1:80", "bind": "container"}
         )
-    assert there.stat() == before
+    assert present.stat() == before
 
 
 def test_tcp_to_udp_session_is_closed_after_client_disconnects(box: Guest) -> None:

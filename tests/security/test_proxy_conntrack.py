@@ -75,9 +75,9 @@ def test_many_conntrack_entries_do_not_delay_stop(networked: Guest) -> None:
     within(10, "the proxy forwards traffic", lambda: arrives(networked, "10.244.44.1", 7000))
     on_host(networked, sys.executable, "-c", _SEND, "10.244.44.1", "7000", "8999")
     assert on_host(networked, "conntrack", "--dump", "--dst-nat").count("sport=40000") >= 2000
-    began = time.monotonic()
+    started = time.monotonic()
     networked.power("stop")
-    assert time.monotonic() - began < scaled_timeout(5)
+    assert time.monotonic() - started < scaled_timeout(5)
     assert "sport=40000" not in on_host(networked, "conntrack", "--dump", "--dst-nat")
 
 

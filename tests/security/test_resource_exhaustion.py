@@ -48,8 +48,8 @@ def _install_tools(guest: Guest, *programs: str) -> None:
     for program in programs:
         path = shutil.which(program)
         assert path is not None
-        shown = subprocess.check_output(["ldd", path], text=True)
-        needed = [word for word in shown.split() if word.startswith("/")]
+        info = subprocess.check_output(["ldd", path], text=True)
+        needed = [word for word in info.split() if word.startswith("/")]
         for file in (path, *needed):
             name = "loader" if "/ld-" in file else Path(file).name
             url = f"{guest.url}/files?path=/tools/lib/{name}"
@@ -73,16 +73,16 @@ def test_subvolume_cannot_bypass_quota(limited: Guest) -> None:
     assert limited.run("mkdir -p /tools/lib")[0] == 0
     _install_tools(limited, "btrfs")
     for command in ("subvolume create /root/more", "subvolume snapshot /data /data/more"):
-        status, shown = limited.run(f"/tools/btrfs {command}")
-        assert status and "Inappropriate ioctl" in shown
+        status, info = limited.run(f"/tools/btrfs {command}")
+        assert status and "Inappropriate ioctl" in info
 
 
 def test_aborted_devlxd_connection_is_not_logged(guest: Guest) -> None:
     guest.power("start")
     init = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}")
-    root, folder = init.stat().st_uid, init / "root/dev/lxd"
+    root, directory = init.stat().st_uid, init / "root/dev/lxd"
     subprocess.run(
-        ["/usr/bin/python3", "-c", LISTENER, "sock"], user=root, group=root, extra_groups=[], cwd=folder, check=True
+        ["/usr/bin/python3", "-c", LISTENER, "sock"], user=root, group=root, extra_groups=[], cwd=directory, check=True
     )
     time.sleep(0.5)
     assert "devlxd request failed" not in guest.server.output()
@@ -104,5 +104,5 @@ def test_number_of_reported_addresses_is_limited(guest: Guest) -> None:
     pid = guest.server.get(f"{guest.url}/state")["pid"]
     words = ["nsenter", f"--net=/proc/{pid}/ns/net", "ip", "-batch", "-"]  # Container root can do the same.
     subprocess.run(words, input="\n".join(numbers), text=True, check=True)
-    found = guest.server.get(f"{guest.url}/state")["network"]
-    assert "eth0" in found and 1 < len(found["lo"]["addresses"]) < 5000
+    result = guest.server.get(f"{guest.url}/state")["network"]
+    assert "eth0" in result and 1 < len(result["lo"]["addresses"]) < 5000

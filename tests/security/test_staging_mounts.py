@@ -102,18 +102,18 @@ def test_device_node_in_volume_is_unusable_for_host_user(
     guest: Guest, outside: Outside, way: str, request: pytest.FixtureRequest
 ) -> None:
     """The device cgroup does not apply to host users, to whom container root can also pass a descriptor."""
-    server, folder = guest.server, guest.rootfs
+    server, directory = guest.server, guest.rootfs
     if "volume" in way:
         server.lxc("storage", "volume", "create", "default", "v", f"security.shifted={str(way != 'volume').lower()}")
         request.addfinalizer(lambda: server.lxc("storage", "volume", "delete", "default", "v"))
         request.addfinalizer(lambda: server.lxc("delete", "--force", guest.name))
         guest.add_devices(v={"type": "disk", "pool": "default", "source": "v", "path": "/mnt"})
-        folder = server.directory / "storage-pools/default/custom/default_v"
-        folder.chmod(0o755)
+        directory = server.directory / "storage-pools/default/custom/default_v"
+        directory.chmod(0o755)
     elif way == "disk":
-        folder = guest.rootfs / "bin"
-        guest.add_devices(d={"type": "disk", "source": str(folder), "path": "/mnt"})
-    os.mknod(folder / "node", stat.S_IFCHR, LOOPS.stat().st_rdev)
-    (folder / "node").chmod(0o666)
+        directory = guest.rootfs / "bin"
+        guest.add_devices(d={"type": "disk", "source": str(directory), "path": "/mnt"})
+    os.mknod(directory / "node", stat.S_IFCHR, LOOPS.stat().st_rdev)
+    (directory / "node").chmod(0o666)
     script = "for at in rootfs 0 1 2; do test -c $at/node && echo found && (: <$at/node) && echo opened; done"
     assert run_during_start(guest, outside, script) == "found\n"

@@ -125,7 +125,7 @@ async def test_data_copied_before_freeze_is_not_kept(tmp_path: Path) -> None:
     volume.mkdir()
     target.mkdir()
     (volume / "file").write_text("early")
-    await fsutil.copy_into_empty(volume, target, still=SlowToFreeze(volume / "file"))
+    await fsutil.copy_into_empty(volume, target, freezer=SlowToFreeze(volume / "file"))
     assert (target / "file").read_text() == "late"
 
 

@@ -54,11 +54,11 @@ def test_host_shutdown_stops_others_despite_unkillable_container(
     with unkillable(server, "evil"):
         server.signal(signal.SIGPWR)
         assert server.process is not None and honest is not None
-        found = server.process.wait(50), honest.alive
+        result = server.process.wait(50), honest.alive
     server.start().wait_ready(20)
     within(20, "honest is running", lambda: server.get("/1.0/containers/honest")["status"] == "Running")
     within(20, "honest is deleted", lambda: not server.lxc("delete", "--force", "honest", check=False).returncode)
-    assert found == (0, False)
+    assert result == (0, False)
 
 
 def test_exit_long_after_monitor_death_is_detected(server: Daemon, guest: Guest) -> None:

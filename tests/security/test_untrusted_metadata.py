@@ -53,8 +53,8 @@ def test_nic_with_leading_slash_in_name_can_be_removed(server: Daemon, files: by
 
 def test_nic_name_with_kernel_template_is_replaced(server: Daemon, files: bytes) -> None:
     """The kernel would expand `%d`, and the daemon would not find the interface again."""
-    said = {"devices": {"net": {"type": "nic", "nictype": "p2p"}}, "config": {"volatile.net.name": "e%d"}}
-    server.call("POST", URL, forged(files, "misnamed", said), HEADERS)
+    output = {"devices": {"net": {"type": "nic", "nictype": "p2p"}}, "config": {"volatile.net.name": "e%d"}}
+    server.call("POST", URL, forged(files, "misnamed", output), HEADERS)
     name = server.get(f"{URL}/misnamed")["config"]["volatile.net.name"]
     server.delete(f"{URL}/misnamed")
     assert name.startswith("eth")
@@ -100,14 +100,14 @@ def test_backup_of_container_with_many_keys_does_not_block_daemon(server: Daemon
         server.post(f"{URL}/wordy/snapshots", {})
     waits = []
     with ThreadPoolExecutor() as threads:
-        began, made = time.monotonic(), threads.submit(server.post, f"{URL}/wordy/backups", {"name": "b"})
-        while not made.done():
+        started, created = time.monotonic(), threads.submit(server.post, f"{URL}/wordy/backups", {"name": "b"})
+        while not created.done():
             asked = time.monotonic()
             server.get(URL)
             waits.append(time.monotonic() - asked)
             time.sleep(0.05)
-        made.result()
-    assert max(waits) < (time.monotonic() - began) / 3
+        created.result()
+    assert max(waits) < (time.monotonic() - started) / 3
     server.delete(f"{URL}/wordy")
     server.delete(f"/1.0/images/{fingerprint}")
 

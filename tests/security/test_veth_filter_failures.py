@@ -34,16 +34,16 @@ _ERROR_PATTERN = "Failed to add a tc filter to vethkilled .* cls_bpf"
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
-    made = Cluster(directory / "g", 1, PREFIX + "g", "10.96.0")
-    made[1].program = [sys.executable, "-c", _PROGRAM.format(*made[1].program)]
+    created = Cluster(directory / "g", 1, PREFIX + "g", "10.96.0")
+    created[1].program = [sys.executable, "-c", _PROGRAM.format(*created[1].program)]
     try:
-        made.start()
-        made[1].post("/1.0/storage-pools", POOL)
-        made[1].post("/1.0/networks", BRIDGE)
-        made[1].put("/1.0/profiles/default", PROFILE)
-        yield made[1]
+        created.start()
+        created[1].post("/1.0/storage-pools", POOL)
+        created[1].post("/1.0/networks", BRIDGE)
+        created[1].put("/1.0/profiles/default", PROFILE)
+        yield created[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
@@ -68,14 +68,14 @@ def _watch(guest: Guest) -> Path:
 
 def test_start_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     guest.add_devices(eth1=_NIC)
-    begun = _watch(guest)
+    started = _watch(guest)
     _arm(guest, "refuse")
     with pytest.raises(ApiError, match=f"^Failed to start container unguarded: {_ERROR_PATTERN}"):
         guest.power("start")
     within(10, "the failed start is cleaned up", lambda: is_clean(guest.server, guest.name))
-    assert not begun.exists()
+    assert not started.exists()
     guest.power("start")
-    assert begun.exists()
+    assert started.exists()
 
 
 def test_nic_hotplug_fails_if_kernel_rejects_filter(guest: Guest) -> None:
@@ -88,12 +88,12 @@ def test_nic_hotplug_fails_if_kernel_rejects_filter(guest: Guest) -> None:
 
 def test_start_aborts_if_daemon_crashes_before_filter(guest: Guest) -> None:
     guest.add_devices(eth1=_NIC)
-    begun, log = _watch(guest), guest.server.directory / "logs" / guest.name / "lxc.log"
+    started, log = _watch(guest), guest.server.directory / "logs" / guest.name / "lxc.log"
     _arm(guest, "fall")
     with pytest.raises(OSError):
         guest.power("start")
     within(10, "liblxc aborts the start", lambda: "Failed to create the network" in log.read_text())
-    assert not begun.exists()
+    assert not started.exists()
     guest.server.kill()
     guest.server.start().wait_ready()
     within(10, "the failed start is cleaned up", lambda: is_clean(guest.server, guest.name))

@@ -91,10 +91,12 @@ def test_snapshot_does_not_follow_swapped_symlink(server: Daemon, box: str, outs
             swapping.wait(20)
     copies = server.directory / f"storage-pools/default/snapshots/{box}"
     # A snapshot may contain the symlink itself, but no files that were read through it.
-    folders = [folder for folder in copies.glob("*/rootfs/root/*") if folder.is_dir() and not folder.is_symlink()]
-    taken = [path for folder in folders for path in folder.iterdir() if path.read_text() == outside.secret]
+    directories = [
+        directory for directory in copies.glob("*/rootfs/root/*") if directory.is_dir() and not directory.is_symlink()
+    ]
+    taken = [path for directory in directories for path in directory.iterdir() if path.read_text() == outside.secret]
     assert len(list(copies.glob("*/rootfs/root"))) == 6
-    assert folders, "nothing was swapped"
+    assert directories, "nothing was swapped"
     assert not taken
 
 

@@ -77,20 +77,20 @@ def _unused(device: Device) -> list[str]:
     return [key for key in keys if not device.get(f"maas.subnet.{key.removesuffix('.address')}")]
 
 
-def _start(plug: DeviceContext) -> list[Part]:
+def _start(context: DeviceContext) -> list[Part]:
     """Prepare a NIC on the host and return its LXC interface: a veth pair, a macvlan or a physical interface."""
-    nic = expand_network(plug.entry)
+    nic = expand_network(context.entry)
     kind = nic["nictype"]
-    _check_values(plug.name, nic)
+    _check_values(context.name, nic)
     parent = nic.get("parent", "") if kind != "p2p" else ""
-    _check_host(plug.name, nic, parent)
+    _check_host(context.name, nic, parent)
     if nic.get("vlan") and kind in ("macvlan", "physical"):
-        parent = vlans.acquire(plug, parent, int(nic["vlan"]))
-    hwaddr = nic.get("hwaddr") or plug.volatile.get("hwaddr", "")
+        parent = vlans.acquire(context, parent, int(nic["vlan"]))
+    hwaddr = nic.get("hwaddr") or context.volatile.get("hwaddr", "")
     if kind == "sriov":
-        parent, hwaddr = _allocate_vf(plug, nic, parent, hwaddr), ""
+        parent, hwaddr = _allocate_vf(context, nic, parent, hwaddr), ""
     part = Nic(
-        name=nic.get("name") or plug.volatile["name"],
+        name=nic.get("name") or context.volatile["name"],
         host_name=nic.get("host_name") or f"veth{secrets.token_hex(4)}",
         link=parent,
         hwaddr=hwaddr,
@@ -98,16 +98,16 @@ def _start(plug: DeviceContext) -> list[Part]:
         type=_LXC_TYPES[kind],
     )
     if part.type == "phys":
-        return [hotplug.save_physical(plug, part, is_card=kind == "sriov")]
+        return [hotplug.save_physical(context, part, is_card=kind == "sriov")]
     if kind == "bridged" and openvswitch.is_switch(parent):
-        return [_on_switch(plug.name, nic, part)]
+        return [_on_switch(context.name, nic, part)]
     if kind == "bridged" and int(nic.get("vlan") or 0):
         raise DriverError(
-            f"Cannot set vlan on nic '{plug.name}': '{parent}' is not an Open vSwitch bridge. Add a VLAN "
+            f"Cannot set vlan on nic '{context.name}': '{parent}' is not an Open vSwitch bridge. Add a VLAN "
             "interface to a bridge and use that bridge as the parent"
         )
     if kind == "bridged" and spoof_filter.is_enabled(nic):
-        spoof_filter.apply(plug, part.host_name, part.hwaddr)
+        spoof_filter.apply(context, part.host_name, part.hwaddr)
         return [msgspec.structs.replace(part, filtered=True)]
     return [part]
 
@@ -135,9 +135,9 @@ def _reject_filters_on_switch(name: str, nic: Device, part: Nic) -> None:
             raise DriverError(f"Cannot use {key} on nic '{name}': '{part.link}' is an Open vSwitch bridge")
 
 
-def _allocate_vf(plug: DeviceContext, nic: Device, card: str, hwaddr: str) -> str:
+def _allocate_vf(context: DeviceContext, nic: Device, card: str, hwaddr: str) -> str:
     """Allocate a virtual function, set its MAC address, VLAN and spoof check, and return its interface name."""
-    function, interface = sriov.allocate_vf(plug, card, may_enable=True)
+    function, interface = sriov.allocate_vf(context, card, may_enable=True)
     sriov.apply(function, sriov.VfSettings())
     sriov.set_hwaddr(interface, hwaddr)
     is_filtered = is_true(nic.get("security.mac_filtering"))
@@ -174,27 +174,29 @@ _LXC_TYPES: dict[str, Literal["veth", "macvlan", "phys"]] = {
 }
 
 
-def _update_filters(plug: DeviceContext, part: Part) -> Part:
+def _update_filters(context: DeviceContext, part: Part) -> Part:
     """Change the filters of a bridged NIC in place, so that the guest keeps its interface. Blocks."""
     assert isinstance(part, Nic)
-    changed = msgspec.structs.replace(part, filtered=spoof_filter.is_enabled(plug.entry))
+    changed = msgspec.structs.replace(part, filtered=spoof_filter.is_enabled(context.entry))
     if part.on_switch:
-        _reject_filters_on_switch(plug.name, plug.entry, part)
+        _reject_filters_on_switch(context.name, context.entry, part)
     elif changed.filtered:
-        spoof_filter.apply(plug, part.host_name, part.hwaddr)
+        spoof_filter.apply(context, part.host_name, part.hwaddr)
         hotplug.set_filtered(changed)
     elif part.filtered:
         hotplug.set_filtered(changed)
-        spoof_filter.remove(plug, part.host_name)
+        spoof_filter.remove(context, part.host_name)
     return changed
 
 
-async def _set(plug: DeviceContext, parts: list[Part], fresh: bool) -> None:
+async def _set(context: DeviceContext, parts: list[Part], fresh: bool) -> None:
     """Apply a NIC's filters and bandwidth limits."""
-    nic = expand_network(plug.entry)
+    nic = expand_network(context.entry)
     if not fresh and nic["nictype"] == "bridged":  # `_start` has already installed the filters of a new NIC.
-        parts[:] = [await trio.to_thread.run_sync(_update_filters, plug, part) for part in parts]
-    limits = [parse_bits(nic.get("limits.max") or nic.get(f"limits.{way}", "")) for way in ("ingress", "egress")]
+        parts[:] = [await trio.to_thread.run_sync(_update_filters, context, part) for part in parts]
+    limits = [
+        parse_bits(nic.get("limits.max") or nic.get(f"limits.{direction}", "")) for direction in ("ingress", "egress")
+    ]
     if any(limits) and nic["nictype"] not in ("bridged", "p2p"):
         raise DriverError("Network limits are only supported on bridged and p2p interfaces")
     if fresh and not any(limits):

@@ -91,9 +91,9 @@ def _bring_up(nic: Nic, init: Process, network: int) -> None:
         fix_checksum_offload(nic, init)
     with _netlink_in(_fd_path(network)) as inside:
         # Avoid `if_nametoindex`: for a missing interface, it makes the kernel load the module of that name.
-        if not (found := inside.link_lookup(ifname=nic.name)):
+        if not (indexes := inside.link_lookup(ifname=nic.name)):
             raise DriverError("it was renamed or removed in the container")
-        inside.link("set", index=found[0], state="up")
+        inside.link("set", index=indexes[0], state="up")
 
 
 def _make_pair(ipr: Any, nic: Nic, network: int) -> None:
@@ -162,10 +162,10 @@ def find_unbridged(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> 
         DriverError: Open vSwitch could not be queried.
     """
     ends = [(nic, interfaces[nic.host_name]) for nic in nics if {nic.host_name, nic.link} <= interfaces.keys()]
-    alone = [nic for nic, end in ends if not end.master]
-    unseen = {bridge for bridge in {nic.link for nic in alone} if openvswitch.is_userspace(bridge)}
+    unbridged = [nic for nic, end in ends if not end.master]
+    unseen = {bridge for bridge in {nic.link for nic in unbridged} if openvswitch.is_userspace(bridge)}
     known = {port for bridge in unseen for port in openvswitch.ports(bridge)}
-    return [nic for nic in alone if nic.host_name not in known and exists(nic.host_name)]
+    return [nic for nic in unbridged if nic.host_name not in known and exists(nic.host_name)]
 
 
 def rejoin(nic: Nic) -> None:
@@ -222,7 +222,7 @@ def _move_in(ipr: Any, nic: Nic, network: int) -> None:
     (before,) = ipr.get_links(index)
     wanted = {"address": nic.hwaddr, "mtu": int(nic.mtu or 0)}
     changed = {key: value for key, value in wanted.items() if value}
-    was = {key: before.get_attr(f"IFLA_{key.upper()}") for key in changed}
+    previous = {key: before.get_attr(f"IFLA_{key.upper()}") for key in changed}
     try:
         ipr.link("set", index=index, state="down")
         for key, value in changed.items():
@@ -230,7 +230,7 @@ def _move_in(ipr: Any, nic: Nic, network: int) -> None:
         # Rename and move in one request: the new name may already exist on the host.
         ipr.link("set", index=index, ifname=nic.name, net_ns_fd=network)
     except NetlinkError:
-        for key, value in was.items():
+        for key, value in previous.items():
             ipr.link("set", index=index, **{key: value})
         ipr.link("set", index=index, state=before["state"])
         raise
@@ -351,12 +351,12 @@ def _guess_inside(nic: Nic, namespace: str) -> Nic:
     with open("/proc/thread-self/ns/net") as home, _netlink_in(namespace) as inside:
         host = inside.get_netnsid(fd=home.fileno())["nsid"]
         joined = (link for link in inside.get_links(ext_mask=FULL_DUMP_MASK) if _is_linked_to_netns(link, host))
-        found = [link["index"] for link in joined if physical.identity(link) == nic.identity]
-        if len(found) > 1:
+        indexes = [link["index"] for link in joined if physical.identity(link) == nic.identity]
+        if len(indexes) > 1:
             raise DriverError(
                 f"Cannot move interface {nic.link} back to the host: the container has an indistinguishable interface"
             )
-        return msgspec.structs.replace(nic, token=physical.token(socket.if_indextoname(found[0]))) if found else nic
+        return msgspec.structs.replace(nic, token=physical.token(socket.if_indextoname(indexes[0]))) if indexes else nic
 
 
 def _remove_ovs_port(nic: Nic) -> None:
@@ -365,7 +365,7 @@ def _remove_ovs_port(nic: Nic) -> None:
         openvswitch.remove_port(nic.link, nic.host_name)
 
 
-def save_physical(plug: DeviceContext, nic: Nic, *, is_card: bool) -> Nic:
+def save_physical(context: DeviceContext, nic: Nic, *, is_card: bool) -> Nic:
     """Save a physical NIC's host settings before it is passed to a container.
 
     Args:
@@ -382,7 +382,7 @@ def save_physical(plug: DeviceContext, nic: Nic, *, is_card: bool) -> Nic:
         else OriginalSettings(link.get_attr("IFLA_ADDRESS"), link.get_attr("IFLA_MTU"), link["state"] == "up")
     )
     nic = msgspec.structs.replace(nic, identity=physical.identity(link), before=before)
-    return physical.prepare(nic, plug.state_path(PHYSICAL_NIC_KIND, nic.link))
+    return physical.prepare(nic, context.state_path(PHYSICAL_NIC_KIND, nic.link))
 
 
 def _is_linked_to_netns(link: Any, network: int | None) -> bool:

@@ -150,8 +150,8 @@ def identity(link: Any) -> str:
     none, nor do the NICs of containers started by an earlier release. `link` is a pyroute2 link message.
     """
     # Some virtual functions have no permanent address, but do have a bus address.
-    place = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
-    return f"{_kind(link)} {place} {link.get_attr('IFLA_LINK')}"
+    identity = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
+    return f"{_kind(link)} {identity} {link.get_attr('IFLA_LINK')}"
 
 
 def is_original(link: Any, nic: Nic) -> bool:

@@ -37,11 +37,11 @@ def is_enabled(nic: Device) -> bool:
     return any(is_true(nic.get(key)) for key in KEYS)
 
 
-def apply(plug: DeviceContext, interface: str, hwaddr: str) -> None:
+def apply(context: DeviceContext, interface: str, hwaddr: str) -> None:
     """Install a NIC's filters, or replace them atomically. Blocks.
 
     Args:
-        plug: The NIC. Its entry has the address, static or allocated, for each enabled IP filter.
+        context: The NIC. Its entry has the address, static or allocated, for each enabled IP filter.
         interface: The host end of the veth pair. It need not exist yet.
         hwaddr: The only source MAC address to allow.
 
@@ -50,22 +50,22 @@ def apply(plug: DeviceContext, interface: str, hwaddr: str) -> None:
     """
     if not _NAME.fullmatch(interface) or not _ADDRESS.fullmatch(hwaddr):
         raise DriverError(f"Cannot filter interface '{interface}' by MAC address '{hwaddr}': invalid name or address")
-    rules = "".join(f"    {rule}\n" for rule in _rules(plug, hwaddr))
+    rules = "".join(f"    {rule}\n" for rule in _rules(context, hwaddr))
     chains = _CHAINS.format(interface=interface, rules=rules)
-    nftables.apply(plug.state_path(nftables.KIND, interface), f"bridge lxd-node-nic-{interface}", chains)
+    nftables.apply(context.state_path(nftables.KIND, interface), f"bridge lxd-node-nic-{interface}", chains)
 
 
-def remove(plug: DeviceContext, interface: str) -> None:
+def remove(context: DeviceContext, interface: str) -> None:
     """Remove a NIC's filters, if it has any. Blocks."""
-    if (state_file := plug.state_path(nftables.KIND, interface)).exists():
+    if (state_file := context.state_path(nftables.KIND, interface)).exists():
         nftables.remove(state_file)
 
 
-def _rules(plug: DeviceContext, hwaddr: str) -> Iterator[str]:
+def _rules(context: DeviceContext, hwaddr: str) -> Iterator[str]:
     yield f"ether saddr != {hwaddr} drop"
     # Repeats `ports.drop_link_local` for frames that bypass tc. `ports.join` makes the bridge pass them to this hook.
     yield "ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00 drop"
-    ipv4, ipv6 = (_allowed_address(plug, key) for key in IP_FILTERS)
+    ipv4, ipv6 = (_allowed_address(context, key) for key in IP_FILTERS)
     if ipv4 or ipv6:
         yield "ether type != { arp, ip, ip6 } drop"  # A VLAN tag would hide the packet from the rules below.
     if ipv4:
@@ -76,16 +76,16 @@ def _rules(plug: DeviceContext, hwaddr: str) -> Iterator[str]:
         yield "ether type ip6 drop"
 
 
-def _allowed_address(plug: DeviceContext, key: str) -> str:
+def _allowed_address(context: DeviceContext, key: str) -> str:
     """Return the address to allow, `none` to allow nothing, or "" if this IP version is not filtered."""
-    if not is_true(plug.entry.get(IP_FILTERS[key])):
+    if not is_true(context.entry.get(IP_FILTERS[key])):
         return ""
-    if not plug.entry.get(key):
+    if not context.entry.get(key):
         raise DriverError(
-            f'Failed start validation for device "{plug.name}": IPv{key[3]} filtering requires a manually specified '
+            f'Failed start validation for device "{context.name}": IPv{key[3]} filtering requires a manually specified '
             f"{key} when using an unmanaged parent bridge"
         )
-    return plug.entry[key]
+    return context.entry[key]
 
 
 def _ipv4_rules(address: IPv4Address, hwaddr: str) -> Iterator[str]:
@@ -101,10 +101,10 @@ def _ipv6_rules(address: IPv6Address, hwaddr: str) -> Iterator[str]:
     # Neighbour discovery needs this hop limit. In fragments it could hide its type from these rules (RFC 6980).
     yield "ether type ip6 ip6 hoplimit 255 exthdr frag exists drop"
     yield f"{neighbour} {_OPTION_MAC} != 0x{hwaddr.replace(':', '')} ip6 saddr != :: drop"
-    yield f"icmpv6 type nd-neighbor-advert {' '.join(f'{_TARGET} != {int(one):#x}' for one in own)} drop"
+    yield f"icmpv6 type nd-neighbor-advert {' '.join(f'{_TARGET} != {int(entry):#x}' for entry in own)} drop"
     yield f"ip6 saddr {{ {own[0]}, {own[1]} }} accept"
     # Allow duplicate address detection only for the NIC's own addresses: it makes other hosts drop the address.
-    yield from (f"ip6 saddr :: icmpv6 type nd-neighbor-solicit {_TARGET} {int(one):#x} accept" for one in own)
+    yield from (f"ip6 saddr :: icmpv6 type nd-neighbor-solicit {_TARGET} {int(entry):#x} accept" for entry in own)
     yield "ip6 saddr :: ip6 daddr ff02::16 icmpv6 type mld2-listener-report accept"
     # As in LXD, for guests whose link-local address is not derived from the MAC address.
     yield "ip6 saddr { ::, fe80::/10 } ip6 daddr ff02::2 icmpv6 type nd-router-solicit accept"

@@ -66,7 +66,7 @@ class SavedInterface(msgspec.Struct, frozen=True):
     settings: VfSettings = VfSettings()
 
 
-def allocate_vf(plug: DeviceContext, card: str, *, may_enable: bool) -> tuple[VirtualFunction, str]:
+def allocate_vf(context: DeviceContext, card: str, *, may_enable: bool) -> tuple[VirtualFunction, str]:
     """Allocate a free virtual function and return it with its interface name. Blocks.
 
     Args:
@@ -83,34 +83,34 @@ def allocate_vf(plug: DeviceContext, card: str, *, may_enable: bool) -> tuple[Vi
         if may_enable and not _read(device / "sriov_numvfs"):
             _enable(card, device)
         _ip_link_set(card, "up")  # Intel adapters pass no VF traffic until the parent is up.
-        for function, interface in _find_free(plug, card):
-            save_interface(plug, interface, function)
+        for function, interface in _find_free(context, card):
+            save_interface(context, interface, function)
             return function, interface
     enabled, possible = _read(device / "sriov_numvfs"), _read(device / "sriov_totalvfs")
     more = f" ({enabled} of {possible} possible VFs are enabled)" if enabled < possible else ""
     raise DriverError(f"All virtual functions of sriov device '{card}' seem to be in use{more}")
 
 
-def save_interface(plug: DeviceContext, interface: str, function: VirtualFunction | None = None) -> None:
+def save_interface(context: DeviceContext, interface: str, function: VirtualFunction | None = None) -> None:
     """Save the settings of an interface before it is passed to a container. Blocks."""
-    shown, directory = netlink.host_interfaces()[interface], _INTERFACES / interface
+    info, directory = netlink.host_interfaces()[interface], _INTERFACES / interface
     settings = _settings(function) if function else VfSettings()
-    place = (directory / "device").resolve(), _port(directory), interface
-    lent = SavedInterface(_BOOT_ID.read_text(), *place, shown.hwaddr, shown.mtu, function, settings)
-    plug.state_path(KIND, interface).write_bytes(msgspec.json.encode(lent, enc_hook=str))
+    identity = (directory / "device").resolve(), _port(directory), interface
+    saved = SavedInterface(_BOOT_ID.read_text(), *identity, info.hwaddr, info.mtu, function, settings)
+    context.state_path(KIND, interface).write_bytes(msgspec.json.encode(saved, enc_hook=str))
 
 
-def _find_free(plug: DeviceContext, card: str) -> Iterator[tuple[VirtualFunction, str]]:
+def _find_free(context: DeviceContext, card: str) -> Iterator[tuple[VirtualFunction, str]]:
     """Yield the VFs whose interface is on the host, unallocated and not used by the host itself."""
-    lent = {path.name.rpartition(".")[2] for path in plug.directory.parent.glob(f"*/{KIND}.*")}
-    interfaces, wanted = netlink.host_interfaces(), plug.entry.get("host_name")
+    in_use = {path.name.rpartition(".")[2] for path in context.directory.parent.glob(f"*/{KIND}.*")}
+    interfaces, wanted = netlink.host_interfaces(), context.entry.get("host_name")
     device = _INTERFACES / card / "device"
     for number in range(_read(device / "sriov_numvfs")):
-        found = interfaces.get(_find(device / f"virtfn{number}"))
-        if found is None or escape_name(found.name) in lent or wanted not in (None, "", found.name):
+        interface = interfaces.get(_find(device / f"virtfn{number}"))
+        if interface is None or escape_name(interface.name) in in_use or wanted not in (None, "", interface.name):
             continue
-        if not found.master and all(one.scope == "link" for one in found.addresses):
-            yield VirtualFunction(card, number), found.name
+        if not interface.master and all(address.scope == "link" for address in interface.addresses):
+            yield VirtualFunction(card, number), interface.name
 
 
 def _enable(card: str, device: Path) -> None:
@@ -149,23 +149,23 @@ def restore_interface(state_file: Path) -> None:
     """
     data = state_file.read_bytes()  # May be empty after a power loss.
     if data:
-        lent = msgspec.json.decode(data, type=SavedInterface, dec_hook=lambda kind, value: kind(value))
-        if lent.boot == _BOOT_ID.read_text():
-            _restore(lent)
+        saved = msgspec.json.decode(data, type=SavedInterface, dec_hook=lambda kind, value: kind(value))
+        if saved.boot == _BOOT_ID.read_text():
+            _restore(saved)
     state_file.unlink()
 
 
-def _restore(lent: SavedInterface) -> None:
-    _wait(lambda: _find(lent.device, lent.port) in netlink.host_interfaces())
-    interface = _find(lent.device, lent.port)
+def _restore(saved: SavedInterface) -> None:
+    _wait(lambda: _find(saved.device, saved.port) in netlink.host_interfaces())
+    interface = _find(saved.device, saved.port)
     if not interface:
-        raise DriverError(f"Interface {lent.name} has not returned from its container to the host")
-    if lent.function:
-        apply(lent.function, VfSettings())  # Otherwise the adapter rejects the original address.
+        raise DriverError(f"Interface {saved.name} has not returned from its container to the host")
+    if saved.function:
+        apply(saved.function, VfSettings())  # Otherwise the adapter rejects the original address.
     _ip_link_set(interface, "down")
-    _ip_link_set(interface, "name", lent.name, "address", lent.hwaddr, "mtu", str(lent.mtu))
-    if lent.function:
-        apply(lent.function, lent.settings)
+    _ip_link_set(interface, "name", saved.name, "address", saved.hwaddr, "mtu", str(saved.mtu))
+    if saved.function:
+        apply(saved.function, saved.settings)
 
 
 def _find(device: Path, port: str = "0") -> str:
@@ -180,11 +180,11 @@ def _port(interface: Path) -> str:
 
 def _settings(function: VirtualFunction) -> VfSettings:
     """Return the current settings of a virtual function."""
-    shown: list[dict[str, Any]] = json.loads(_ip("-j", "link", "show", "dev", function.card).stdout)
-    for one in shown[0].get("vfinfo_list", []):
-        if one["vf"] == function.number:
-            vlan = next((entry.get("vlan", 0) for entry in one.get("vlan_list", [])), 0)
-            return VfSettings(one.get("address", NO_ADDRESS), vlan, one.get("spoofchk", False))
+    links: list[dict[str, Any]] = json.loads(_ip("-j", "link", "show", "dev", function.card).stdout)
+    for vf in links[0].get("vfinfo_list", []):
+        if vf["vf"] == function.number:
+            vlan = next((entry.get("vlan", 0) for entry in vf.get("vlan_list", [])), 0)
+            return VfSettings(vf.get("address", NO_ADDRESS), vlan, vf.get("spoofchk", False))
     return VfSettings()
 
 

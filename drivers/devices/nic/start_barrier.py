@@ -35,16 +35,16 @@ async def serve_start_barrier(configuration: Configuration) -> AsyncIterator[Non
     pairs = [part for part in configuration.parts if isinstance(part, Nic) and part.starts_as_pair]
     failures: list[Exception] = []  # The first failure is the root cause.
 
-    async def serve(made: FileIO, guarded: FileIO) -> None:
+    async def serve(created_fifo: FileIO, guarded: FileIO) -> None:
         with guarded:  # A hook that is still waiting then reads EOF and fails.
             try:
-                await _prepare_pairs(pairs, made, guarded)
+                await _prepare_pairs(pairs, created_fifo, guarded)
             except (DriverError, OSError) as error:
                 failures.append(DriverError(f"Failed to start container {configuration.name}: {error}"))
 
-    with _pipe(configuration.barrier_fifos[0]) as made, _pipe(configuration.barrier_fifos[1]) as guarded:
+    with _pipe(configuration.barrier_fifos[0]) as created_fifo, _pipe(configuration.barrier_fifos[1]) as guarded:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve, made, guarded)
+            nursery.start_soon(serve, created_fifo, guarded)
             try:
                 yield
             except Exception as error:  # Keep the nursery from wrapping it in an ExceptionGroup.
@@ -54,11 +54,11 @@ async def serve_start_barrier(configuration: Configuration) -> AsyncIterator[Non
         raise failures[0]
 
 
-async def _prepare_pairs(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> None:
+async def _prepare_pairs(pairs: Iterable[Nic], created_fifo: FileIO, guarded: FileIO) -> None:
     """Prepare each veth pair as liblxc creates it, which is in configuration order."""
     for nic in pairs:
-        await trio.lowlevel.wait_readable(made)
-        await trio.to_thread.run_sync(_prepare_pair, nic, made.read(_PID_BYTES), guarded)
+        await trio.lowlevel.wait_readable(created_fifo)
+        await trio.to_thread.run_sync(_prepare_pair, nic, created_fifo.read(_PID_BYTES), guarded)
 
 
 def _prepare_pair(nic: Nic, init: bytes, guarded: FileIO) -> None:

@@ -18,18 +18,18 @@ _lock = threading.Lock()
 """Held from checking other NICs' state files until the interface is created or deleted."""
 
 
-def acquire(plug: DeviceContext, parent: str, number: int) -> str:
+def acquire(context: DeviceContext, parent: str, number: int) -> str:
     """Return the host's VLAN interface on `parent`, creating `PARENT.NUMBER` if there is none. Blocks.
 
     Raises:
         DriverError: The interface could not be created.
     """
-    state_file = plug.state_path(KIND, f"{parent}.{number}")
+    state_file = context.state_path(KIND, f"{parent}.{number}")
     with _lock:
-        found = hotplug.find_vlan(parent, number)
-        if found is None or _is_referenced(state_file):
+        interface = hotplug.find_vlan(parent, number)
+        if interface is None or _is_referenced(state_file):
             state_file.write_text(_BOOT_ID.read_text())
-        return found or hotplug.create_vlan(parent, number)
+        return interface or hotplug.create_vlan(parent, number)
 
 
 def release(state_file: Path) -> None:

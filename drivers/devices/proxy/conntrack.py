@@ -78,10 +78,12 @@ def _delete_entries(flows: _Flows) -> None:
     filters = ["--dst-nat", "--proto", flows.protocol, "--reply-src", flows.target]
     filters += ["--orig-dst", flows.host] if flows.host else []
     listed = subprocess.run(["conntrack", "--dump", *filters], capture_output=True, text=True, check=True).stdout
-    requests = (_delete_request(flows.protocol, one) for one in _ENTRY.finditer(listed) if int(one[4]) in flows.ports)
+    requests = (
+        _delete_request(flows.protocol, entry) for entry in _ENTRY.finditer(listed) if int(entry[4]) in flows.ports
+    )
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETFILTER) as kernel:
-        while some := b"".join(islice(requests, _BATCH_SIZE)):
-            kernel.send(some)
+        while batch := b"".join(islice(requests, _BATCH_SIZE)):
+            kernel.send(batch)
 
 
 def _delete_request(protocol: str, listed: re.Match[str]) -> bytes:

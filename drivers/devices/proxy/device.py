@@ -42,10 +42,10 @@ def _range(text: str) -> range:
     first, dash, last = text.partition("-")
     if not first.isdigit() or (dash and not last.isdigit()) or (dash and int(last) < int(first)):
         raise ValueError(f"Invalid port range {text}")
-    found = range(int(first), int(last if dash else first) + 1)
-    if found.stop > 65536:
+    ports = range(int(first), int(last if dash else first) + 1)
+    if ports.stop > 65536:
         raise ValueError(f"Invalid port range {text}")
-    return found
+    return ports
 
 
 def _check(device: Device) -> None:
@@ -95,30 +95,30 @@ def nat_target(device: Device) -> str | None:
     return parse(device["connect"])[0].host if is_true(device.get("nat")) else None
 
 
-def _start(plug: DeviceContext) -> list[Part]:
-    device = plug.entry
+def _start(context: DeviceContext) -> list[Part]:
+    device = context.entry
     listen, connect = parse(device["listen"]), parse(device["connect"])
     connect = connect * len(listen) if len(connect) == 1 else connect
     if nat_target(device) is not None:
-        nat.apply(plug, listen, connect)
+        nat.apply(context, listen, connect)
         return []
     if listen[0].protocol == "udp" and connect[0].protocol != "udp":
         raise DriverError("Proxying from udp to non-udp protocol is not supported")
-    is_inside = device.get("bind") == "container"
-    maps = [plug.idmap, ()] if is_inside else [(), plug.idmap]
+    listens_in_container = device.get("bind") == "container"
+    maps = [context.idmap, ()] if listens_in_container else [(), context.idmap]
     owner = to_host(maps[0], _number(device, "uid"), _number(device, "gid"))
     drop = to_host(maps[1], _number(device, "security.uid"), _number(device, "security.gid"))
     return [
         Forward(
             listen=listen,
             connect=connect,
-            is_inside=is_inside,
+            listens_in_container=listens_in_container,
             owner=owner,
             mode=parse_mode(device["mode"], device["listen"]) if device.get("mode") else None,
             drop=drop if device.get("security.uid") or device.get("security.gid") else None,
-            says_who=is_true(device.get("proxy_protocol")),
-            file=plug.directory / f"proxy.{escape_name(plug.name)}.pid",
-            pools=plug.pools,
+            proxy_protocol=is_true(device.get("proxy_protocol")),
+            file=context.directory / f"proxy.{escape_name(context.name)}.pid",
+            pools=context.pools,
         )
     ]
 

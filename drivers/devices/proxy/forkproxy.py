@@ -48,22 +48,22 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
 
     Attributes:
         listen: Listen addresses. Each is forwarded to the `connect` address at the same index.
-        is_inside: Whether the proxy listens in the container and connects on the host.
+        listens_in_container: Whether the proxy listens in the container and connects on the host.
         owner: Host UID and GID of the socket file, or None for root.
         mode: Permissions of the socket file.
         drop: Host UID and GID to switch to after binding.
-        says_who: Whether to send a PROXY protocol header on each connection.
+        proxy_protocol: Whether to send a PROXY protocol header on each connection.
         file: PID file of the process.
         pools: Directory in which the storage pools are mounted.
     """
 
     listen: list[Address]
     connect: list[Address]
-    is_inside: bool
+    listens_in_container: bool
     owner: tuple[int, int] | None
     mode: int | None
     drop: tuple[int, int] | None
-    says_who: bool
+    proxy_protocol: bool
     file: Path
     pools: Path | None = None
 
@@ -109,7 +109,7 @@ def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
     # The PID was reused, so the descriptors may belong to another process, even on the host.
     if start_time(init) != started:
         raise DriverError("the container has stopped")
-    if forward.is_inside:
+    if forward.listens_in_container:
         sides.reverse()
     _enter(sides[0][0])
     descriptors = _raise_limit(len(forward.listen))
@@ -124,7 +124,7 @@ def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
     if files:
         pidfds.append(_fork_socket_cleanup(files, writing))
     _drop_privileges(forward)
-    relay = Relay(sides[1][1], descriptors // 2, forward.says_who)
+    relay = Relay(sides[1][1], descriptors // 2, forward.proxy_protocol)
     _detach(writing)
     trio.run(_run, relay, forward, listening, pidfds)
 
@@ -186,19 +186,19 @@ def _bind_file(listener: socket.socket, path: str, forward: Forward, tree: Root)
     The file is created with its final owner and mode, because a container could replace it before a chown or chmod. A
     stale socket is removed first; other file types are left alone.
     """
-    place = PurePosixPath("/", path)
-    with tree.open_path(str(place.parent)) as found:
-        directory = os.dup(found)
+    socket_path = PurePosixPath("/", path)
+    with tree.open_path(str(socket_path.parent)) as path_fd:
+        directory = os.dup(path_fd)
     umask = os.umask(0o777 & ~forward.mode) if forward.mode is not None else os.umask(0o022)
     try:
         with tree.acting_as(forward.owner or (0, 0), directory):  # The file's owner may not own the directory.
             with suppress(FileNotFoundError):
-                if stat.S_ISSOCK(os.stat(place.name, dir_fd=directory, follow_symlinks=False).st_mode):
-                    os.unlink(place.name, dir_fd=directory)
-            listener.bind(f"/proc/self/fd/{directory}/{place.name}")
+                if stat.S_ISSOCK(os.stat(socket_path.name, dir_fd=directory, follow_symlinks=False).st_mode):
+                    os.unlink(socket_path.name, dir_fd=directory)
+            listener.bind(f"/proc/self/fd/{directory}/{socket_path.name}")
     finally:
         os.umask(umask)
-    return directory, place.name
+    return directory, socket_path.name
 
 
 def _fork_socket_cleanup(files: list[tuple[int, str]], writing: int) -> int:

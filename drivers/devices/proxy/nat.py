@@ -31,7 +31,7 @@ not work if `net.bridge.bridge-nf-call-iptables` is enabled.
 """
 
 
-def apply(plug: DeviceContext, listen: Sequence[Address], connect: Sequence[Address]) -> None:
+def apply(context: DeviceContext, listen: Sequence[Address], connect: Sequence[Address]) -> None:
     """Install DNAT rules from each `listen` port to the `connect` port at the same index. Blocks.
 
     All addresses must share one protocol, and each side one host.
@@ -44,12 +44,16 @@ def apply(plug: DeviceContext, listen: Sequence[Address], connect: Sequence[Addr
     local = f"{family} daddr != {loopback} fib daddr type local"
     host = "" if _is_any(listen[0].host) else listen[0].host
     where = f"{family} daddr {host}" if host else local
-    ports = ", ".join(f"{one.port} : {target} . {other.port}" for one, other in zip(listen, connect, strict=True))
+    ports = ", ".join(f"{source.port} : {target} . {other.port}" for source, other in zip(listen, connect, strict=True))
     rule = f"{where} dnat {family} to {listen[0].protocol} dport map {{ {ports} }}"
     conntrack.record(
-        plug.state_path(conntrack.KIND, "nat"), listen[0].protocol, host, (one.port for one in listen), str(target)
+        context.state_path(conntrack.KIND, "nat"),
+        listen[0].protocol,
+        host,
+        (address.port for address in listen),
+        str(target),
     )
-    state_file = plug.state_path(nftables.KIND, "nat")
+    state_file = context.state_path(nftables.KIND, "nat")
     name = hashlib.sha256(bytes(state_file)).hexdigest()[
         :16
     ]  # Other daemons on this host may use the same container names.

@@ -94,12 +94,12 @@ class Relay:
         server = trio.socket.socket(target.family, target.kind)
         try:
             if target.is_file:
-                with self._files.open_path(target.host) as found:
-                    if not stat.S_ISSOCK(os.fstat(found).st_mode):
+                with self._files.open_path(target.host) as path_fd:
+                    if not stat.S_ISSOCK(os.fstat(path_fd).st_mode):
                         raise ConnectionRefusedError(f"{target.host} is not a socket")
-                    if self._files.is_host_owned(found):  # We connect as host root, which a host service may trust.
+                    if self._files.is_host_owned(path_fd):  # We connect as host root, which a host service may trust.
                         raise ConnectionRefusedError(f"{target.host} is a socket that belongs to the host")
-                    await server.connect(f"/proc/self/fd/{found}")
+                    await server.connect(f"/proc/self/fd/{path_fd}")
             else:
                 await server.connect(target.sockaddr)
         except BaseException:
@@ -207,13 +207,13 @@ async def _copy_with_descriptors(source: Any, target: Any) -> None:
             data, ancillary, _, _ = await source.recvmsg(_CHUNK, space, socket.MSG_CMSG_CLOEXEC)
             if not data:
                 break
-            passed = [(level, kind, rights) for level, kind, rights in ancillary if kind == socket.SCM_RIGHTS]
+            passed = [(level, kind, fd_data) for level, kind, fd_data in ancillary if kind == socket.SCM_RIGHTS]
             try:
                 sent = await target.sendmsg([data], passed)
             finally:
-                for _, _, rights in passed:
-                    for start in range(0, len(rights) - 3, 4):
-                        os.close(int.from_bytes(rights[start : start + 4], sys.byteorder))
+                for _, _, fd_data in passed:
+                    for start in range(0, len(fd_data) - 3, 4):
+                        os.close(int.from_bytes(fd_data[start : start + 4], sys.byteorder))
             await _send(target, data[sent:])
     with suppress(OSError):
         target.shutdown(socket.SHUT_WR)

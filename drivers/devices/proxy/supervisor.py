@@ -36,9 +36,9 @@ async def start(forward: Forward, init: Process) -> None:
     command = (sys.executable, "-P", "-m", _MODULE, str(init.pid), str(started))
     text = msgspec.json.encode(forward, enc_hook=str)  # Too long for an argument, when there are many ports.
     output = await run(*command, stdin=text, timeout=scaled_timeout(_START_TIMEOUT), is_service=True)
-    answer = msgspec.json.decode(output)
-    if "error" in answer:
-        raise DriverError(answer["error"])
+    response = msgspec.json.decode(output)
+    if "error" in response:
+        raise DriverError(response["error"])
 
 
 def find(file: Path) -> Process | None:

@@ -61,12 +61,12 @@ class Tokens:
         self.line = line
         self.filters: list[str] = []
         self._tokens: list[tuple[str, str]] = []
-        place = 0
-        while place < len(text):
-            match = _TOKEN.match(text, place)
+        position = 0
+        while position < len(text):
+            match = _TOKEN.match(text, position)
             if match is None:
-                raise TemplateError(f"invalid syntax at {text[place:].strip()[:20]!r}")
-            place = match.end()
+                raise TemplateError(f"invalid syntax at {text[position:].strip()[:20]!r}")
+            position = match.end()
             if match.lastgroup and match.lastgroup != "end":
                 self._tokens.append((match.lastgroup, match[match.lastgroup]))
         self._position = 0
@@ -82,26 +82,26 @@ class Tokens:
         following = self._tokens[self._position : self._position + 2]
         return [kind for kind, _ in following] == ["name", "symbol"] and following[1][1] == "="
 
-    def take(self, *words: str) -> str:
-        """Consume and return the next token if it is one of `words` and not a string literal. Otherwise return ""."""
-        kind, word = self.next
-        if kind == "text" or word not in words:
+    def take(self, *accepted: str) -> str:
+        """Consume and return the next token if it is in `accepted` and not a string literal. Otherwise return ""."""
+        kind, token = self.next
+        if kind == "text" or token not in accepted:
             return ""
         self._position += 1
-        return word
+        return token
 
-    def expect(self, word: str) -> None:
-        """Consume the token `word`, or raise `TemplateError`."""
-        if not self.take(word):
-            raise TemplateError(f"expected {word!r}, found {self._found}")
+    def expect(self, expected: str) -> None:
+        """Consume the token `expected`, or raise `TemplateError`."""
+        if not self.take(expected):
+            raise TemplateError(f"expected {expected!r}, found {self._found}")
 
     def expect_kind(self, kind: str) -> str:
         """Consume and return a token of the given kind, or raise `TemplateError`."""
-        found, word = self.next
-        if found != kind:
+        token_kind, token = self.next
+        if token_kind != kind:
             raise TemplateError(f"expected a {'string' if kind == 'text' else kind}, found {self._found}")
         self._position += 1
-        return word
+        return token
 
     def expect_end(self) -> None:
         """Raise `TemplateError` if the tag has tokens left."""
@@ -119,11 +119,11 @@ def expression(tokens: Tokens) -> Evaluate:
     As in pongo2, `and` and `or` have equal precedence and group to the right.
     """
     left = _comparison(tokens)
-    word = tokens.take("and", "or", "&&", "||")
-    if not word:
+    op = tokens.take("and", "or", "&&", "||")
+    if not op:
         return left
     right = expression(tokens)
-    if word in ("and", "&&"):
+    if op in ("and", "&&"):
         return lambda r: bool(left(r)) and bool(right(r))
     return lambda r: bool(left(r)) or bool(right(r))
 
@@ -133,10 +133,10 @@ def _comparison(tokens: Tokens) -> Evaluate:
     if tokens.take("in"):
         container = _sum(tokens)
         return lambda r: _contains(container(r), left(r))
-    word = tokens.take(*_COMPARISONS)
-    if not word:
+    op = tokens.take(*_COMPARISONS)
+    if not op:
         return left
-    compare, right = _COMPARISONS[word], _comparison(tokens)
+    compare, right = _COMPARISONS[op], _comparison(tokens)
     return lambda r: compare(left(r), right(r))
 
 
@@ -153,8 +153,8 @@ def _sum(tokens: Tokens) -> Evaluate:
         value = _unary(_not, value)
     if sign == "-":
         value = _unary(_minus, value)
-    while word := tokens.take("+", "-"):
-        value = _operation(word, value, _product(tokens))
+    while op := tokens.take("+", "-"):
+        value = _operation(op, value, _product(tokens))
     return value
 
 
@@ -175,8 +175,8 @@ def _minus(value: Any) -> Any:
 
 def _product(tokens: Tokens) -> Evaluate:
     value = _power(tokens)
-    while word := tokens.take("*", "/", "%"):
-        value = _operation(word, value, _power(tokens))
+    while op := tokens.take("*", "/", "%"):
+        value = _operation(op, value, _power(tokens))
     return value
 
 
@@ -188,21 +188,21 @@ def _power(tokens: Tokens) -> Evaluate:
     return lambda r: math.pow(to_float(base(r)), to_float(exponent(r)))
 
 
-def _operation(word: str, left: Evaluate, right: Evaluate) -> Evaluate:
-    return lambda r: _calculate(word, left(r), right(r))
+def _operation(op: str, left: Evaluate, right: Evaluate) -> Evaluate:
+    return lambda r: _calculate(op, left(r), right(r))
 
 
-def _calculate(word: str, a: Any, b: Any) -> Any:
+def _calculate(op: str, a: Any, b: Any) -> Any:
     """Apply an arithmetic operator as Go does, so 9 / 2 is 4. Strings are converted to numbers, even by `+`."""
     x, y = numbers(a, b)
-    if word == "%":
+    if op == "%":
         x, y = int(x), int(y)
-    if word in "/%" and not y:
+    if op in "/%" and not y:
         raise TemplateError("division by zero")
-    if word in "/%" and isinstance(x, int) and isinstance(y, int):
-        whole = abs(x) // abs(y) * (1 if (x < 0) == (y < 0) else -1)
-        return whole if word == "/" else x - y * whole
-    return limited(_ARITHMETIC[word](x, y))
+    if op in "/%" and isinstance(x, int) and isinstance(y, int):
+        quotient = abs(x) // abs(y) * (1 if (x < 0) == (y < 0) else -1)
+        return quotient if op == "/" else x - y * quotient
+    return limited(_ARITHMETIC[op](x, y))
 
 
 def _factor(tokens: Tokens) -> Evaluate:
@@ -231,9 +231,9 @@ def apply_filter(tokens: Tokens, value: Evaluate) -> Evaluate:
     argument = operand(tokens) if tokens.take(":") else _nothing
 
     def run(r: Rendering) -> Any:
-        made = limited(work(value(r), argument(r)))
-        r.step(made)
-        return made
+        result = limited(work(value(r), argument(r)))
+        r.step(result)
+        return result
 
     return run
 
@@ -244,15 +244,15 @@ def _nothing(_rendering: Rendering) -> None:
 
 def operand(tokens: Tokens) -> Evaluate:
     """Parse a literal, or a variable with its keys and calls, such as `a.b.0` or `f(x, y)`."""
-    kind, word = tokens.next
+    kind, token = tokens.next
     if kind == "text":
         constant: Any = string(tokens)
     elif kind == "number":
         tokens.expect_kind("number")
-        constant = float(f"{word}.{tokens.expect_kind('number')}") if tokens.take(".") else limited(int(word))
-    elif word in _BOOLEANS:
+        constant = float(f"{token}.{tokens.expect_kind('number')}") if tokens.take(".") else limited(int(token))
+    elif token in _BOOLEANS:
         tokens.expect_kind("name")
-        constant = _BOOLEANS[word]
+        constant = _BOOLEANS[token]
     else:
         return _variable(tokens)
     return _counted(lambda r: constant)
@@ -276,9 +276,9 @@ def _counted(value: Evaluate) -> Evaluate:
     """
 
     def use(r: Rendering) -> Any:
-        found = value(r)
-        r.step(found)
-        return found
+        result = value(r)
+        r.step(result)
+        return result
 
     return use
 
@@ -287,17 +287,17 @@ def _variable(tokens: Tokens) -> Evaluate:
     """Parse a name followed by keys, indexes and calls. A function without parentheses is called too."""
     name = tokens.expect_kind("name")
     parts: list[str | list[Evaluate]] = []
-    while word := tokens.take(".", "("):
-        parts.append(_arguments(tokens) if word == "(" else _key(tokens))
+    while op := tokens.take(".", "("):
+        parts.append(_arguments(tokens) if op == "(" else _key(tokens))
 
     def resolve(r: Rendering) -> Any:
-        found = r.scope.get(name)
+        result = r.scope.get(name)
         for part in parts:
             if isinstance(part, str):
-                found = _part(_call(r, name, found, []) if isinstance(found, partial) else found, part)
+                result = _part(_call(r, name, result, []) if isinstance(result, partial) else result, part)
             else:
-                found = _call(r, name, found, part)
-        return _call(r, name, found, []) if callable(found) else found
+                result = _call(r, name, result, part)
+        return _call(r, name, result, []) if callable(result) else result
 
     return _counted(resolve)
 
@@ -321,13 +321,13 @@ def _part(value: Any, key: str) -> Any:
 
 
 def _arguments(tokens: Tokens) -> list[Evaluate]:
-    found: list[Evaluate] = []
+    expressions: list[Evaluate] = []
     while not tokens.take(")"):
-        found.append(expression(tokens))
+        expressions.append(expression(tokens))
         if not tokens.take(","):
             tokens.expect(")")
             break
-    return found
+    return expressions
 
 
 def _call(r: Rendering, name: str, function: Any, arguments: list[Evaluate]) -> Any:

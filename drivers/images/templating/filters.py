@@ -110,13 +110,13 @@ def _center(value: Any, width: Any) -> str:
 
 def _float_format(value: Any, argument: Any) -> Any:
     """Round a number. A whole number is shown without decimals, unless the argument is a positive number."""
-    places = -1 if argument is None else to_int(argument)
-    if abs(places) > 100:
+    decimals = -1 if argument is None else to_int(argument)
+    if abs(decimals) > 100:
         raise TemplateError("filter floatformat takes at most 100 digits")
     number = to_float(value)
-    if number.is_integer() and (places <= 0 or not is_number(argument)):
+    if number.is_integer() and (decimals <= 0 or not is_number(argument)):
         return to_int(value)
-    return f"{number:.{abs(places)}f}"
+    return f"{number:.{abs(decimals)}f}"
 
 
 def _digit(value: Any, position: Any) -> Any:
@@ -131,10 +131,10 @@ def _date(value: Any, layout: Any) -> str:
 
 
 def _yes_no(value: Any, argument: Any) -> str:
-    words = (to_string(argument) or "yes,no").split(",", 3)
-    if len(words) not in (2, 3):
+    choices = (to_string(argument) or "yes,no").split(",", 3)
+    if len(choices) not in (2, 3):
         raise TemplateError("filter yesno takes two or three words, separated by commas")
-    return [*words, "maybe"][2 if value is None else 0 if value else 1]
+    return [*choices, "maybe"][2 if value is None else 0 if value else 1]
 
 
 def _pluralize(value: Any, argument: Any) -> str:

@@ -147,35 +147,35 @@ def _printable(tokens: Tokens) -> Evaluate:
         return value
 
     def escaped(r: Rendering) -> Any:
-        found = value(r)
-        return escape(found) if r.autoescape and type(found) is str else found
+        result = value(r)
+        return escape(result) if r.autoescape and type(result) is str else result
 
     return escaped
 
 
 def _expressions(tokens: Tokens, parse: Callable[[Tokens], Evaluate] = expression) -> list[Evaluate]:
     """Parse expressions up to the end of the tag or the word `as`."""
-    found = []
+    expressions = []
     while tokens.next not in (("end", ""), ("name", "as")):
-        found.append(parse(tokens))
-    return found
+        expressions.append(parse(tokens))
+    return expressions
 
 
 def _branches(source: _Parser, end: str) -> tuple[Node, Node]:
     """Parse a body and its optional `else` branch."""
-    then, word, _ = source.body("else", end)
-    return then, source.body(end)[0] if word == "else" else _nothing
+    then, tag_name, _ = source.body("else", end)
+    return then, source.body(end)[0] if tag_name == "else" else _nothing
 
 
 def _if(source: _Parser, tokens: Tokens) -> Node:
     branches: list[tuple[int, Evaluate, Node]] = []
-    word = "if"
-    while word != "endif":
-        line, is_else = tokens.line, word == "else"
+    tag_name = "if"
+    while tag_name != "endif":
+        line, is_else = tokens.line, tag_name == "else"
         with at_line(line):
             condition = (lambda r: True) if is_else else expression(tokens)
             tokens.expect_end()
-        body, word, tokens = source.body("endif") if is_else else source.body("elif", "else", "endif")
+        body, tag_name, tokens = source.body("endif") if is_else else source.body("elif", "else", "endif")
         branches.append((line, condition, body))
     with at_line(tokens.line):
         tokens.expect_end()
@@ -205,25 +205,25 @@ def _for(source: _Parser, tokens: Tokens) -> Node:
     tokens.expect("in")
     sequence = expression(tokens)
     is_reversed, is_sorted = bool(tokens.take("reversed")), bool(tokens.take("sorted"))
-    body, word, _ = source.body("empty", "endfor")
-    empty = source.body("endfor")[0] if word == "empty" else _nothing
+    body, tag_name, _ = source.body("empty", "endfor")
+    empty = source.body("endfor")[0] if tag_name == "empty" else _nothing
 
     def run(r: Rendering) -> None:
-        whole = sequence(r)
-        found = items(whole)
+        iterable = sequence(r)
+        elements = items(iterable)
         if is_sorted:
-            found = sorted(found, key=to_string)
-            r.step(found)
+            elements = sorted(elements, key=to_string)
+            r.step(elements)
         parent = r.scope.get("forloop")
         # All iterations share one scope, so a variable that is set in one is visible in the next.
         with r.inner({}):
-            for number, one in enumerate(reversed(found) if is_reversed else found):
+            for number, element in enumerate(reversed(elements) if is_reversed else elements):
                 r.step()
-                r.scope.update({"forloop": _loop(number, len(found), parent), key: one})
-                if value and isinstance(whole, Mapping):
-                    r.scope[value] = whole[one]
+                r.scope.update({"forloop": _loop(number, len(elements), parent), key: element})
+                if value and isinstance(iterable, Mapping):
+                    r.scope[value] = iterable[element]
                 body(r)
-            if not found:
+            if not elements:
                 empty(r)
 
     return run
@@ -316,7 +316,7 @@ def _filter(source: _Parser, tokens: Tokens) -> Node:
 
 def _first_of(source: _Parser, tokens: Tokens) -> Node:
     values = _expressions(tokens, _printable)
-    return lambda r: r.write(to_string(next((found for value in values if (found := value(r))), None)))
+    return lambda r: r.write(to_string(next((result for value in values if (result := value(r))), None)))
 
 
 def _cycle(source: _Parser, tokens: Tokens) -> Node:
@@ -332,11 +332,11 @@ def _cycle(source: _Parser, tokens: Tokens) -> Node:
     turns = cycle(values)
 
     def run(r: Rendering) -> None:
-        found = next(turns)(r)
+        result = next(turns)(r)
         if name:
-            next((scope for scope in r.scope.maps if name in scope), r.scope.maps[0])[name] = found
+            next((scope for scope in r.scope.maps if name in scope), r.scope.maps[0])[name] = result
         if not is_silent:
-            r.write(to_string(found))
+            r.write(to_string(result))
 
     if name:
         source.cycles[name] = run

@@ -79,7 +79,7 @@ def restore(
     replaced = {f"veth[{name}]:": f"netdev[{name}]:{end}" for name, end in ends.items()}
     _chown_checkpoint(Path(state), owner)
     settings = _open_console(Path(state), Path(console), owner, replaced)
-    mounts = [word for name in alike for word in ("--ext-mount-map", f"{name}:/{name}")]
+    mounts = [arg for name in alike for arg in ("--ext-mount-map", f"{name}:/{name}")]
     # lxc-checkpoint supports an action script only for dumps.
     settings = settings._replace(more=[*settings.more, *mounts, "--action-script", script])
     _check(_restore(arguments, Path(directory), settings, script).wait())

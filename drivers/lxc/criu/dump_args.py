@@ -63,7 +63,7 @@ def dump_arguments(action: str, subject: DumpTarget, state: Path) -> list[str]:
         *("--freeze-cgroup", str(freezer), "--cgroup-root", root),
         # CRIU would also look for the container in v1 hierarchies that only other mount namespaces have mounted.
         *(() if subject.groups.v1_paths else ("--cgroup-dump-controller", "")),
-        *(word for name in sorted(set(_external_mounts(subject))) for word in ("--ext-mount-map", f"/{name}:{name}")),
+        *(arg for name in sorted(set(_external_mounts(subject))) for arg in ("--ext-mount-map", f"/{name}:{name}")),
         *_console(subject.init.pid, state),
     ]
 
@@ -75,7 +75,7 @@ def _external_mounts(subject: DumpTarget) -> Iterator[str]:
     read-only disk.
     """
     for target in _BIND.findall(subject.configuration.read_text()):
-        yield re.sub(r"\\(\d{3})", lambda found: chr(int(found[1], 8)), target)
+        yield re.sub(r"\\(\d{3})", lambda match: chr(int(match[1], 8)), target)
     yield from (path.strip("/") for path in subject.added)
     yield from external_mounts.NODES
     yield from filter(

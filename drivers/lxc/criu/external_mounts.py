@@ -47,15 +47,15 @@ def check_mounts(state: Path) -> list[str]:
     Raises:
         DriverError: The checkpoint has an unsafe bind mount or deleted file, or init has a nested cgroup namespace.
     """
-    found = list(mounts(state))
-    if odd := next(_unsafe_mounts(found), None):
+    dumped = list(mounts(state))
+    if unsafe := next(_unsafe_mounts(dumped), None):
         raise DriverError(
-            f"{odd} in the container is a bind mount of a deleted file or of part of a host mount, which a "
+            f"{unsafe} in the container is a bind mount of a deleted file or of part of a host mount, which a "
             "symlink could redirect to host files on restore. Unmount it first"
         )
-    if gone := next(ghosts_without_suffix(state), None):
+    if ghost := next(ghosts_without_suffix(state), None):
         raise DriverError(
-            f"{gone} in the container was deleted but is still open or a process's working directory, and "
+            f"{ghost} in the container was deleted but is still open or a process's working directory, and "
             "could resolve to a host file on restore. Stop that process or make it release the path first"
         )
     # CRIU would read past the end of the cgroup names and create cgroups from the garbage.
@@ -64,7 +64,7 @@ def check_mounts(state: Path) -> list[str]:
             "the container's init has entered a nested cgroup namespace (unshare --cgroup), which CRIU "
             "cannot restore. Start the container without it"
         )
-    return [one.name for one in found if is_same_on_host(one.name)]
+    return [stat_result.name for stat_result in dumped if is_same_on_host(stat_result.name)]
 
 
 def mark_duplicates_external(state: Path) -> None:
@@ -73,7 +73,8 @@ def mark_duplicates_external(state: Path) -> None:
     CRIU fails to bind a file from another mount point, and each mount namespace in the container has its own /dev/null.
     """
     name_mounts(
-        state, {(one.device, one.root): one.name for one in mounts(state) if one.name not in ("", _AUTODETECTED)}
+        state,
+        {(mount.device, mount.root): mount.name for mount in mounts(state) if mount.name not in ("", _AUTODETECTED)},
     )
 
 
@@ -82,9 +83,9 @@ def add_host_flags(state: Path, configuration: Configuration) -> None:
 
     The kernel does not let CRIU clear these flags, and the checkpoint may lack them, since LXD sets neither.
     """
-    given = {one.path.strip("/"): _flags(one.source) for one in configuration.parts if isinstance(one, Mount)}
-    roots, own = {one.device for one in mounts(state) if one.mount_point == "/"}, _flags(configuration.rootfs)
-    add_mount_flags(state, lambda one: given.get(one.name, 0) if one.name else own if one.device in roots else 0)
+    given = {part.path.strip("/"): _flags(part.source) for part in configuration.parts if isinstance(part, Mount)}
+    roots, own = {mount.device for mount in mounts(state) if mount.mount_point == "/"}, _flags(configuration.rootfs)
+    add_mount_flags(state, lambda part: given.get(part.name, 0) if part.name else own if part.device in roots else 0)
 
 
 def _flags(path: Path) -> int:
@@ -95,19 +96,25 @@ def _flags(path: Path) -> int:
         return 0
 
 
-def _unsafe_mounts(found: list[DumpedMount]) -> Iterator[str]:
-    outer = [one for one in found if one.name]
-    for one in found:
-        if one.name == _AUTODETECTED:
-            is_odd = not is_same_on_host(one.source.strip("/"))
+def _unsafe_mounts(dumped: list[DumpedMount]) -> Iterator[str]:
+    outer = [stat_result for stat_result in dumped if stat_result.name]
+    for stat_result in dumped:
+        if stat_result.name == _AUTODETECTED:
+            is_odd = not is_same_on_host(stat_result.source.strip("/"))
         # An earlier release let container root choose the name, and CRIU treats some such names as internal.
-        elif ":" in one.name:
+        elif ":" in stat_result.name:
             is_odd = True
         else:
-            is_odd = not one.name and (one.is_deleted or any(_is_subtree(one, other) for other in outer))
+            is_odd = not stat_result.name and (
+                stat_result.is_deleted or any(_is_subtree(stat_result, other) for other in outer)
+            )
         if is_odd:
-            yield f"/{one.mount_point.strip('/')}"
+            yield f"/{stat_result.mount_point.strip('/')}"
 
 
-def _is_subtree(one: DumpedMount, other: DumpedMount) -> bool:
-    return one.device == other.device and one.root != other.root and PurePosixPath(one.root).is_relative_to(other.root)
+def _is_subtree(mount: DumpedMount, other: DumpedMount) -> bool:
+    return (
+        mount.device == other.device
+        and mount.root != other.root
+        and PurePosixPath(mount.root).is_relative_to(other.root)
+    )

@@ -84,8 +84,8 @@ def mounts(images: Path) -> Iterator[DumpedMount]:
 
 
 def _mounted(fields: Mapping[int, Any]) -> DumpedMount:
-    root, place, source, name = (fields.get(one, b"").decode() for one in (_ROOT, _PLACE, _SOURCE, _NAME))
-    return DumpedMount(fields[_DEVICE], root, place, source, name, bool(fields.get(_DELETED)))
+    root, mount_point, source, name = (fields.get(field, b"").decode() for field in (_ROOT, _PLACE, _SOURCE, _NAME))
+    return DumpedMount(fields[_DEVICE], root, mount_point, source, name, bool(fields.get(_DELETED)))
 
 
 def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
@@ -150,7 +150,9 @@ def has_top_cgroup_namespace(images: Path) -> bool:
     """Return whether the cgroup namespace of every checkpointed process is rooted at the container's top cgroup."""
     with _reading(images):
         for entry in (message for image in images.glob("cgroup.img") for message in _messages(image)):
-            parts = [(kind, dict(_fields(part))) for kind, one in entry for key, part in _fields(one) if key == _PARTS]
+            parts = [
+                (kind, dict(_fields(part))) for kind, entry in entry for key, part in _fields(entry) if key == _PARTS
+            ]
             tops = {b"", *(part[_TOP] for kind, part in parts if kind == _CONTROLLER)}
             if not all(part[_GROUP][1 : part.get(_VIEW, 0)] in tops for kind, part in parts if kind == _SET):
                 return False
@@ -167,7 +169,7 @@ def pages(images: Path) -> Pages:
 def read_idmap(images: Path) -> set[str]:
     """Return a checkpoint's ID map as `lxc.idmap` values. It is empty for a privileged container."""
     with _reading(images):
-        maps = [one for image in images.glob("userns-*.img") for one in _message(image)]
+        maps = [entry for image in images.glob("userns-*.img") for entry in _message(image)]
         return {
             " ".join((_KINDS[number], *(str(value) for _number, value in sorted(_fields(data)))))
             for number, data in maps
@@ -199,5 +201,5 @@ def _raw_messages(image: Path) -> Iterator[bytes]:
 
 
 def _fields(message: bytes) -> list[tuple[int, Any]]:
-    found = UnknownFieldSet(Empty.FromString(message))
-    return [(found[index].field_number, found[index].data) for index in range(len(found))]
+    fields = UnknownFieldSet(Empty.FromString(message))
+    return [(fields[index].field_number, fields[index].data) for index in range(len(fields))]

@@ -43,23 +43,23 @@ def check(criu: int, init: int) -> None:
         criu: PID of the restoring CRIU, whose options list the allowed mounts.
         init: PID of the container's init.
     """
-    root, host = next(table(init)), {one.device for one in table()}
+    root, host = next(table(init)), {mount.device for mount in table()}
     given = set[tuple[str, str]]()
-    for path in (word.partition(":")[2] for word in _options(criu, "--ext-mount-map") if ":" in word):
+    for path in (arg.partition(":")[2] for arg in _options(criu, "--ext-mount-map") if ":" in arg):
         with suppress(OSError):  # A missing source, such as lxcfs, was not mounted.
             given.add(_locate(path))
     # liblxc omits the leading slash with cgroup v2.
     groups = [f"/{name.lstrip('/')}" for name in _options(criu, "--cgroup-root")]
 
-    def is_own(one: MountEntry) -> bool:
-        tops = [root.root, *groups] if one.device == root.device else groups
-        return one.device not in host or any(PurePosixPath(one.root).is_relative_to(top) for top in tops)
+    def is_own(mount: MountEntry) -> bool:
+        tops = [root.root, *groups] if mount.device == root.device else groups
+        return mount.device not in host or any(PurePosixPath(mount.root).is_relative_to(top) for top in tops)
 
-    for one in (one for process in _process_tree(init) for one in table(process)):
-        if not is_own(one) and (one.device, one.root) not in given:
+    for mount_entry in (mount for process in _process_tree(init) for mount in table(process)):
+        if not is_own(mount_entry) and (mount_entry.device, mount_entry.root) not in given:
             raise SystemExit(
-                f"Error: a symlink in the container's files would expose the host's {one.root} at {one.point} "
-                "in the container. Start it without its checkpoint (--stateless)"
+                f"Error: a symlink in the container's files would expose the host's {mount_entry.root} "
+                f"at {mount_entry.point} in the container. Start it without its checkpoint (--stateless)"
             )
 
 
@@ -78,7 +78,7 @@ def _locate(path: str) -> tuple[str, str]:
         real = Path(f"/proc/self/fd/{opened}").readlink()
     finally:
         os.close(opened)
-    mount = next(one for one in table() if one.number == number)
+    mount = next(mount for mount in table() if mount.number == number)
     return mount.device, str(PurePosixPath(mount.root, real.relative_to(mount.point)))
 
 

@@ -27,9 +27,9 @@ def correct_arguments(args: Sequence[str], settings: Settings) -> list[str]:
     """Return the corrected CRIU arguments for a restore. Other CRIU commands are left unchanged."""
     if args[:1] != ["restore"]:
         return list(args)
-    found = [next((new for old, new in settings.replaced.items() if word.startswith(old)), word) for word in args]
+    rewritten = [next((new for old, new in settings.replaced.items() if arg.startswith(old)), arg) for arg in args]
     # CRIU's newer mount engine fails on host mounts that were slaves, such as those of lxcfs.
-    return [*_merge_cgroup_roots(found), "--mntns-compat-mode", *settings.more]
+    return [*_merge_cgroup_roots(rewritten), "--mntns-compat-mode", *settings.more]
 
 
 def _merge_cgroup_roots(args: Sequence[str]) -> list[str]:
@@ -40,7 +40,7 @@ def _merge_cgroup_roots(args: Sequence[str]) -> list[str]:
     """
     option = "--cgroup-root"
     group = args[args.index(option) + 1].rpartition(":")[2]
-    return [*(word for word in args if word != option and word.rpartition(":")[2] != group), option, group]
+    return [*(arg for arg in args if arg != option and arg.rpartition(":")[2] != group), option, group]
 
 
 if __name__ == "__main__":

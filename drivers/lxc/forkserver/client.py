@@ -96,10 +96,10 @@ class ForkServer:
 
     async def _send_descriptors(self, *descriptors: int) -> None:
         """Send file descriptors to the fork server."""
-        rights = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in descriptors)
+        fd_data = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in descriptors)
         if self._socket is None or self._socket.fileno() < 0:
             raise BrokenPipeError("the fork server has exited")
-        await self._socket.sendmsg([b"r"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
+        await self._socket.sendmsg([b"r"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fd_data)])
 
 
 class Channel:
@@ -145,9 +145,9 @@ class Channel:
             except BlockingIOError:
                 await trio.lowlevel.wait_readable(self._socket)
                 continue
-            for _, _, rights in ancillary:
+            for _, _, fd_data in ancillary:
                 self._descriptors.extend(
-                    int.from_bytes(rights[i : i + 4], sys.byteorder) for i in range(0, len(rights), 4)
+                    int.from_bytes(fd_data[i : i + 4], sys.byteorder) for i in range(0, len(fd_data), 4)
                 )
             if not data:
                 raise DriverError(f"the liblxc helper process for the {self._action} request exited without an answer")

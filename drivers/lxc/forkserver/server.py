@@ -112,7 +112,7 @@ def _worker_loop(requests: socket.socket, report: int, spawner: int) -> None:
         signal.alarm(0)
         _libc.prctl(_PR_SET_PDEATHSIG, 0)
         os.write(report, _BUSY if data else _DISCONNECTED)
-        if not data or not _serve([fd for _, _, rights in ancillary for fd in memoryview(rights).cast("i")]):
+        if not data or not _serve([fd for _, _, fd_data in ancillary for fd in memoryview(fd_data).cast("i")]):
             os._exit(0)
         signal.alarm(PATIENCE)  # No request is lost on exit: the client resends one that was not read.
         os.write(report, _IDLE)
@@ -124,8 +124,8 @@ def _serve(descriptors: Sequence[int]) -> bool:
 
     def answer(name: str, value: object = "", *passed: int) -> None:
         line = f"{name} {value}".replace("\n", " ").encode() + b"\n"
-        rights = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in passed)
-        channel.sendmsg([line], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)] if passed else [])
+        fd_data = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in passed)
+        channel.sendmsg([line], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fd_data)] if passed else [])
 
     try:
         for number in (signal.SIGCHLD, signal.SIGINT):  # Otherwise every init and command would inherit SIG_IGN.
@@ -157,31 +157,31 @@ def _container(request: Request) -> Any:
     return lxc.Container(request["name"], request["path"])
 
 
-def _start(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _start(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     """Start a container from its configuration file and reply with init's PID. Failure details are in its log."""
     _libc.lxd_node_guard_exec()
     container = _container(request)
     if not container.load_config(request["configuration"]):
-        answer("error", f"liblxc rejected the configuration {request['configuration']}")
+        response("error", f"liblxc rejected the configuration {request['configuration']}")
     elif not container.start():
-        answer("error", "liblxc failed to start the container")
+        response("error", "liblxc failed to start the container")
     else:
-        answer("pid", container.init_pid)
+        response("pid", container.init_pid)
 
 
-def _version(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
-    answer("version", lxc.get_version())
+def _version(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+    response("version", lxc.get_version())
 
 
-def _check(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _check(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     """Check whether liblxc can parse the configuration lines in the passed file."""
     if not lxc.Container("check", "/nowhere").load_config(f"/proc/self/fd/{descriptors[0]}"):
-        answer("error", "liblxc rejected the configuration lines")
+        response("error", "liblxc rejected the configuration lines")
     else:
-        answer("done")
+        response("done")
 
 
-def _attach(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _attach(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     """Run a command in a container. Reply with its PID and pidfd, and later with its wait status.
 
     An intermediate child in the container's cgroups starts it. When that child exits, the command is reparented to this
@@ -194,16 +194,16 @@ def _attach(request: Request, descriptors: Sequence[int], answer: Answer) -> Non
         _spawn_command(request, descriptors, writing, inside)
     for descriptor in (writing, *descriptors):
         os.close(descriptor)  # Otherwise the daemon would never see EOF on the command's output.
-    begun = os.read(reading, 4096).decode()
+    status = os.read(reading, 4096).decode()
     os.close(reading)
     os.waitpid(child, 0)
-    if not begun.isdigit():
-        answer("error", begun or "the helper process that starts the command was killed")
+    if not status.isdigit():
+        response("error", status or "the helper process that starts the command was killed")
         return
-    pidfd = os.pidfd_open(int(begun))
-    answer("pid", begun, pidfd)
+    pidfd = os.pidfd_open(int(status))
+    response("pid", status, pidfd)
     os.close(pidfd)
-    answer("status", _wait_for_command(int(begun)))
+    response("status", _wait_for_command(int(status)))
 
 
 def _wait_for_command(command: int) -> int:
@@ -342,18 +342,18 @@ def _exec_command(request: Request) -> None:
         os._exit(status)
 
 
-def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _console(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     """Open a container's console and reply with its PTY, which stays valid until the channel is closed."""
     container = _container(request)
     if not container.running:
-        answer("error", "Container is not running")
+        response("error", "Container is not running")
         return
     try:
         master = container.console_getfd(0)
     except ValueError:
-        answer("error", "Cannot open the console: it is in use by another client")
+        response("error", "Cannot open the console: it is in use by another client")
         return
-    answer("terminal", "", master)
+    response("terminal", "", master)
     poll = select.poll()
     poll.register(request["channel"], 0)  # Wait for a hang-up only. The channel is already at EOF.
     poll.poll()
@@ -374,42 +374,42 @@ def _release_console(master: int) -> None:
         os._exit(0)
 
 
-def _set_cgroup_item(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _set_cgroup_item(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     """Set a cgroup item of a running container, or its cgroup v2 equivalent, through liblxc."""
     signal.alarm(request["seconds"])  # After the timeout, the rule may no longer be wanted.
     if not _container(request).set_cgroup_item(request["file"], request["value"]):
-        answer("error", f"liblxc failed to set {request['file']} to {request['value']}")
+        response("error", f"liblxc failed to set {request['file']} to {request['value']}")
     else:
-        answer("done")
+        response("done")
 
 
-def _lock(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _lock(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     """Reply with a copy of the passed detached mount on which container root cannot clear flags like `ro`."""
     from lxdnode.drivers.lxc import locked_mounts  # Imported here because no other request needs it.
 
-    answer("locked", "", locked_mounts.lock(descriptors[0], request["pid"]))
+    response("locked", "", locked_mounts.lock(descriptors[0], request["pid"]))
 
 
-def _dump(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _dump(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     from lxdnode.drivers.lxc.criu import command as criu_command
 
-    criu_command.dump(request["arguments"], request["socket"], descriptors[0], lambda: answer("dumped"))
-    answer("done")
+    criu_command.dump(request["arguments"], request["socket"], descriptors[0], lambda: response("dumped"))
+    response("done")
 
 
-def _predump(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _predump(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     from lxdnode.drivers.lxc.criu import command as criu_command
 
     criu_command.predump(request["arguments"])
-    answer("done")
+    response("done")
 
 
-def _restore(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
+def _restore(request: Request, descriptors: Sequence[int], response: Answer) -> None:
     from lxdnode.drivers.lxc.criu import command as criu_command
 
     keys = ("arguments", "state", "folder", "console", "owner", "ends", "alike", "script")
-    criu_command.restore(*(request[word] for word in keys))
-    answer("pid", _container(request).init_pid)
+    criu_command.restore(*(request[key] for key in keys))
+    response("pid", _container(request).init_pid)
 
 
 _ACTIONS: dict[str, Callable[[Request, Sequence[int], Answer], None]] = {

@@ -179,13 +179,13 @@ class Btrfs(Dir, StreamingDriver):
             await super()._remove(path)
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, freezer: Freezer | None = None
     ) -> Path:
         if origin is None or origin.mount_point == self.mount_point or self._shares_file_system(origin):
-            async with still() if still else nullcontext():
+            async with freezer() if freezer else nullcontext():
                 if await self._snapshot((origin or self).path(source), await self._prepare_path(target)):
                     return self.path(target)
-        return await super().copy_volume(source, target, origin=origin, still=still)
+        return await super().copy_volume(source, target, origin=origin, freezer=freezer)
 
     async def _snapshot(self, source: Path, target: Path) -> bool:
         """Snapshot a subvolume including nested ones, and return whether that was possible."""
@@ -219,13 +219,13 @@ class Btrfs(Dir, StreamingDriver):
         return origin.mount_point != self.mount_point and not self._shares_file_system(origin)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        async with staging.staging_area(self) as place, aclosing(place.send(volumes)) as blocks:
+        async with staging.staging_area(self) as area, aclosing(area.send(volumes)) as blocks:
             async for block in blocks:
                 yield block
 
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        async with staging.staging_area(self) as place:
-            await place.receive(volumes, chunks)
+        async with staging.staging_area(self) as area:
+            await area.receive(volumes, chunks)
 
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)

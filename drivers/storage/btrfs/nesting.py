@@ -54,15 +54,15 @@ def find(volume: Path) -> dict[NestedSubvolume, int]:
         numbers = list(islice(subvolumes.nested_ids(top), MAX_NESTED + 1))
         if len(numbers) > MAX_NESTED:
             raise DriverError(f"More than {MAX_NESTED} btrfs subvolumes are nested in {volume}")
-        paths, found = dict[int, str](), dict[NestedSubvolume, int]()
+        paths, nested = dict[int, str](), dict[NestedSubvolume, int]()
         for number in numbers:
             with open_by_id(top, number) as subvolume:
-                above, way = subvolumes.locate(subvolume)
-                paths[number] = f"{paths.get(above, '')}/{way}"
-                found[NestedSubvolume(paths[number], subvolumes.is_read_only(subvolume))] = number
+                above, relative_path = subvolumes.locate(subvolume)
+                paths[number] = f"{paths.get(above, '')}/{relative_path}"
+                nested[NestedSubvolume(paths[number], subvolumes.is_read_only(subvolume))] = number
     if not all(map(is_valid_path, paths.values())):
         raise DriverError(f"A btrfs subvolume is nested too deep in {volume}")
-    return found
+    return nested
 
 
 def snapshot(source: Path, target: Path) -> bool:
@@ -75,15 +75,15 @@ def snapshot(source: Path, target: Path) -> bool:
         DriverError: The top-level snapshot failed.
     """
     try:
-        found = find(source) if subvolumes.has_nested(source) else {}
+        nested = find(source) if subvolumes.has_nested(source) else {}
     except DriverError:
         return False
     subvolumes.snapshot(source, target)
-    if not found:
+    if not nested:
         return True
     with suppress(DriverError):  # The fallback file copy will report the error.
-        _insert(target, found, expect_placeholder=True)
-        if find(source) == found:
+        _insert(target, nested, expect_placeholder=True)
+        if find(source) == nested:
             return True
     subvolumes.delete(target)
     return False
@@ -101,8 +101,8 @@ def insert_nested(volume: Path, parts: Mapping[NestedSubvolume, Path]) -> None:
         DriverError: A target path is occupied or its parent directory is missing.
     """
     if parts:
-        ordered = sorted(parts, key=lambda one: one.path.count("/"))
-        _insert(volume, {one: subvolumes.identify(parts[one]).number for one in ordered})
+        ordered = sorted(parts, key=lambda subvolume: subvolume.path.count("/"))
+        _insert(volume, {subvolume: subvolumes.identify(parts[subvolume]).number for subvolume in ordered})
 
 
 def _insert(volume: Path, parts: Mapping[NestedSubvolume, int], *, expect_placeholder: bool = False) -> None:
@@ -115,16 +115,16 @@ def _insert(volume: Path, parts: Mapping[NestedSubvolume, int], *, expect_placeh
     """
     with wrap_errors(f"Failed to insert a nested btrfs subvolume into {volume}"), opened(volume) as top:
         subvolumes.set_read_only(top, False)
-        for one, number in parts.items():
-            with _parent_of(volume, one) as (directory, name), open_by_id(top, number) as source:
+        for nested, number in parts.items():
+            with _parent_of(volume, nested) as (directory, name), open_by_id(top, number) as source:
                 if expect_placeholder and os.stat(name, dir_fd=directory, follow_symlinks=False).st_ino != _PLACEHOLDER:
                     raise DriverError(f"A nested btrfs subvolume was moved while {volume} was being created")
                 with suppress(FileNotFoundError):  # A stream has no placeholders.
                     os.rmdir(name, dir_fd=directory)
                 subvolumes.snapshot_at(source, directory, name)
-        for one in parts:
-            if one.readonly:
-                with _directory(volume, one.path) as subvolume:
+        for nested in parts:
+            if nested.readonly:
+                with _directory(volume, nested.path) as subvolume:
                     subvolumes.set_read_only(subvolume, True)
 
 
@@ -133,12 +133,12 @@ def extract_nested(volume: Path, destination: Callable[[NestedSubvolume], Path])
 
     The volume must not be reachable by anyone else. The moved subvolumes are left writable.
     """
-    found = find(volume)
-    set_read_only(volume, found.values(), False)
+    nested = find(volume)
+    set_read_only(volume, nested.values(), False)
     with wrap_errors(f"Failed to move a nested btrfs subvolume out of {volume}"):
-        for one in reversed(found):
-            with _parent_of(volume, one) as (directory, name), inode_flags.suspended(name, directory):
-                os.rename(name, destination(one), src_dir_fd=directory)
+        for subvolume in reversed(nested):
+            with _parent_of(volume, subvolume) as (directory, name), inode_flags.suspended(name, directory):
+                os.rename(name, destination(subvolume), src_dir_fd=directory)
 
 
 def subvolume_ids(path: Path) -> list[int]:
@@ -151,7 +151,9 @@ def read_only_ids(path: Path) -> list[int]:
     """Return the IDs of the read-only subvolumes under a directory, including the directory itself."""
     with wrap_errors(f"Failed to list the btrfs subvolumes in {path}"), opened(path) as top:
         return [
-            number for number, one in _open_each(top, _ids_including_self(path, top)) if subvolumes.is_read_only(one)
+            number
+            for number, subvolume in _open_each(top, _ids_including_self(path, top))
+            if subvolumes.is_read_only(subvolume)
         ]
 
 
@@ -178,9 +180,9 @@ def _open_each(top: int, wanted: Iterable[int]) -> Iterator[tuple[int, int]]:
 
 
 @contextmanager
-def _parent_of(volume: Path, one: NestedSubvolume) -> Iterator[tuple[int, str]]:
+def _parent_of(volume: Path, subvolume: NestedSubvolume) -> Iterator[tuple[int, str]]:
     """Yield a nested subvolume's open parent directory and its name, preserving the directory's timestamps."""
-    path = PurePosixPath(one.path)
+    path = PurePosixPath(subvolume.path)
     with _directory(volume, str(path.parent)) as directory, inode_flags.suspended(".", directory):
         before = os.fstat(directory)
         yield directory, path.name

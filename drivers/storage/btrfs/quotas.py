@@ -53,7 +53,7 @@ async def limit(path: Path, size: int) -> None:
 def delete_stale_qgroups(path: Path) -> None:
     """Delete the qgroups of deleted volumes, and finish a rescan that a previous daemon left undone. Blocks."""
     directory = _qgroups_directory(path)
-    ids = [int(one.name.removeprefix("1_")) for one in directory.glob("1_*")]
+    ids = [int(qgroup.name.removeprefix("1_")) for qgroup in directory.glob("1_*")]
     if ours := [id - _QGROUP_OFFSET for id in ids if _QGROUP_OFFSET <= id < _QGROUP_OFFSET + (1 << 40)]:
         with subvolumes.wrap_errors(f"Failed to clean up the btrfs quotas in {path}"), subvolumes.opened(path) as top:
             for number in ours:
@@ -97,7 +97,7 @@ def _has_group(path: Path, number: int) -> bool:
 
 def _group_nested(path: Path, number: int) -> bool:
     """Put a volume and its nested subvolumes, if any, into one qgroup. Returns whether the volume has such a qgroup."""
-    inner = {one for _look in range(_LIST_PASSES) for one in nesting.subvolume_ids(path)}
+    inner = {subvolume_id for _look in range(_LIST_PASSES) for subvolume_id in nesting.subvolume_ids(path)}
     if not inner:
         return _has_group(path, number)
     with (

@@ -40,7 +40,7 @@ class SendParent:
 
 def list_all(pool: Driver) -> list[SendParent]:
     """Return all cached send parents in a pool."""
-    return [SendParent(pool, *place.name.split(".")[-2:]) for place in staging.with_prefix(pool, _PREFIX)]
+    return [SendParent(pool, *area.name.split(".")[-2:]) for area in staging.with_prefix(pool, _PREFIX)]
 
 
 @asynccontextmanager
@@ -57,9 +57,9 @@ async def renewing(new: SendParent, last: str) -> AsyncIterator[staging.StagingA
         if other.container == new.container and other.move != last:
             await other.remove()
     old = SendParent(new.pool, new.container, last).path
-    async with staging.staging_area(new.pool, existing=old if old.exists() else None) as place:
-        if (place.path / staging.NEW).exists():
-            subvolumes.rename(place.path / staging.NEW, place.path / staging.OLD)
-        yield place
-        await fsutil.remove(place.path / staging.OLD)
-        subvolumes.rename(place.path, new.path)
+    async with staging.staging_area(new.pool, existing=old if old.exists() else None) as area:
+        if (area.path / staging.NEW).exists():
+            subvolumes.rename(area.path / staging.NEW, area.path / staging.OLD)
+        yield area
+        await fsutil.remove(area.path / staging.OLD)
+        subvolumes.rename(area.path, new.path)

@@ -45,14 +45,14 @@ class StagingArea:
         """Return the staging subvolume, or a subvolume in it, as a `Volume` of its pool."""
         return Volume(Kind.IMAGE, str(Path(self.name, inner)))
 
-    async def copy(self, volumes: Sequence[Volume], still: Freezer | None = None) -> list[Path]:
+    async def copy(self, volumes: Sequence[Volume], freezer: Freezer | None = None) -> list[Path]:
         """Copy volumes into the staging subvolume and return the copies' paths.
 
         Args:
-            still: Freezes the running container while the last volume is copied.
+            freezer: Freezes the running container while the last volume is copied.
         """
         copies = [self.volume(f"{NEW}/{number}") for number in range(len(volumes))]
-        await self.pool.copy_volumes(volumes, copies, still=still)
+        await self.pool.copy_volumes(volumes, copies, freezer=freezer)
         return [self.pool.path(copy) for copy in copies]
 
     async def split(self, copies: Sequence[Path], fits: Callable[[Layout], bool]) -> Layout:
@@ -104,7 +104,7 @@ class StagingArea:
         A snapshot that arrived with the last move uses its cached original. Newer snapshots and the container form a
         chain that starts at the cached container.
         """
-        old = sorted((one for one in (self.path / OLD).glob("*") if not one.suffix), key=lambda path: int(path.name))
+        old = sorted((path for path in (self.path / OLD).glob("*") if not path.suffix), key=lambda path: int(path.name))
         of_snapshots = {subvolumes.identify(path).uuid: path for path in old[:-1]}
         bases, newest = list[Path | None](), old[-1] if old else None
         for volume, copy in zip(volumes, copies, strict=True):
@@ -122,7 +122,7 @@ class StagingArea:
         async with Rollback() as undo:
             undo.add("remove what was received", self.pool.delete_volumes, volumes)
             for volume, path, inner in zip(volumes, received, layout, strict=False):
-                parts = {one: _extracted_path(self.path / path, one) for one in inner}
+                parts = {subvolume: _extracted_path(self.path / path, subvolume) for subvolume in inner}
                 await trio.to_thread.run_sync(nesting.insert_nested, self.pool.path(volume), parts)
 
 
@@ -145,7 +145,10 @@ def prepare_for_send(
     """
     pairs = list[tuple[Path, Path | None]]()
     for path, base, inner in zip(paths, bases or [None, *paths], layout or [()] * len(paths), strict=False):
-        pairs += [(path, base), *((_extracted_path(path, one), base and _extracted_path(base, one)) for one in inner)]
+        pairs += [
+            (path, base),
+            *((_extracted_path(path, subvolume), base and _extracted_path(base, subvolume)) for subvolume in inner),
+        ]
     for path, _base in pairs:
         subvolumes.make_read_only(path)
     return [(path, base if base and _has_same_origin(base, path) else None) for path, base in pairs]
@@ -162,16 +165,16 @@ async def staging_area(pool: Driver, existing: Path | None = None) -> AsyncItera
     Args:
         existing: Existing subvolume to use instead of an empty one. It is renamed before any other task can run.
     """
-    place = StagingArea(pool, f"{_OWN_PREFIX}{uuid.uuid4().hex}")
+    area = StagingArea(pool, f"{_OWN_PREFIX}{uuid.uuid4().hex}")
     try:
         if existing is None:
-            await pool.create_volume(place.volume())
+            await pool.create_volume(area.volume())
         else:
-            subvolumes.rename(existing, place.path)
-        yield place
+            subvolumes.rename(existing, area.path)
+        yield area
     finally:
         with trio.CancelScope(shield=True):
-            await pool.delete_volume(place.volume())
+            await pool.delete_volume(area.volume())
 
 
 def with_prefix(pool: Driver, prefix: str) -> list[StagingArea]:
@@ -181,6 +184,6 @@ def with_prefix(pool: Driver, prefix: str) -> list[StagingArea]:
 
 async def delete_stale(pool: Driver) -> None:
     """Delete the staging subvolumes that a previous daemon process left behind."""
-    for place in with_prefix(pool, _PREFIX):
-        if not place.name.startswith(_OWN_PREFIX):
-            await pool.delete_volume(place.volume())
+    for area in with_prefix(pool, _PREFIX):
+        if not area.name.startswith(_OWN_PREFIX):
+            await pool.delete_volume(area.volume())

@@ -71,10 +71,13 @@ async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, c
         first = await _read(chunks, first, end)
         if len(first) < end:
             raise DriverError("The stream ended before its list of nested subvolumes was complete")
-        layout = [[NestedSubvolume(*one) for one in inner] for inner in json.loads(first[_LAYOUT_HEADER.size : end])]
+        layout = [
+            [NestedSubvolume(*subvolume) for subvolume in inner]
+            for inner in json.loads(first[_LAYOUT_HEADER.size : end])
+        ]
         first = first[end:]
-    async with aclosing(tar_transfer.prepend(first, chunks)) as whole:
-        await receive_one(whole, staging, directory)
+    async with aclosing(tar_transfer.prepend(first, chunks)) as stream:
+        await receive_one(stream, staging, directory)
     paths = [Path(directory, str(number)) for number in range(count)]
     if not await trio.to_thread.run_sync(lambda: all(_is_leaf_subvolume(staging / path) for path in paths)):
         raise DriverError("The received stream does not contain the requested volumes")
@@ -144,10 +147,10 @@ async def _unpack(archive: Path, member: str, staging: Path, directory: str) -> 
 
 def _find(directory: Path, member: str) -> Path:
     """Return the only subvolume in a directory, relative to the directory's parent."""
-    found = list(directory.iterdir()) if is_directory(directory) else []
-    if len(found) != 1 or not _is_leaf_subvolume(found[0]):
+    entries = list(directory.iterdir()) if is_directory(directory) else []
+    if len(entries) != 1 or not _is_leaf_subvolume(entries[0]):
         raise DriverError(f"{member} does not contain exactly one subvolume")
-    return found[0].relative_to(directory.parent)
+    return entries[0].relative_to(directory.parent)
 
 
 def _is_leaf_subvolume(path: Path) -> bool:

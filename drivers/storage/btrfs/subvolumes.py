@@ -74,8 +74,8 @@ def identify(path: Path) -> Identity:
 def file_system(path: Path) -> str:
     """Return the UUID of the btrfs file system that contains a directory."""
     with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
-        [found] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _FS_INFO, bytes(_FILE_SYSTEM.size)))
-    return str(UUID(bytes=found))
+        [fsid] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _FS_INFO, bytes(_FILE_SYSTEM.size)))
+    return str(UUID(bytes=fsid))
 
 
 def is_in_btrfs(path: Path) -> bool:
@@ -168,22 +168,22 @@ def delete(path: Path) -> None:
 def delete_below(path: Path) -> None:
     """Delete all subvolumes under a directory, at any depth. Does nothing on other file systems."""
     with wrap_errors(f"Failed to delete the btrfs subvolumes in {path}"), opened(path) as top:
-        found = list(nested_ids(top))
-        _make_writable(top, found)
-        for number in reversed(found):
+        subvolume_ids = list(nested_ids(top))
+        _make_writable(top, subvolume_ids)
+        for number in reversed(subvolume_ids):
             with open_by_id(top, number) as subvolume:
                 _number, name, above, directory = _describe(subvolume)
                 inode_flags.clear(".", subvolume)
-            with open_by_id(top, above, directory) as place, inode_flags.suspended(".", place):
-                _ioctl(place, _DESTROY, _VOL_ARGS.pack(0, name))
+            with open_by_id(top, above, directory) as parent_fd, inode_flags.suspended(".", parent_fd):
+                _ioctl(parent_fd, _DESTROY, _VOL_ARGS.pack(0, name))
 
 
-def _make_writable(top: int, found: list[int]) -> None:
+def _make_writable(top: int, subvolume_ids: list[int]) -> None:
     """Make subvolumes writable, since nothing can be deleted from a read-only one."""
     if os.fstat(top).st_ino == _TOP_INODE:
         with suppress(OSError):  # Other file systems use this inode number too.
             set_read_only(top, False)
-    for number in found:
+    for number in subvolume_ids:
         with open_by_id(top, number) as subvolume:
             set_read_only(subvolume, False)
 
@@ -209,15 +209,15 @@ def locate(subvolume: int) -> tuple[int, str]:
 def nested_ids(top: int) -> Iterator[int]:
     """Yield the IDs of all subvolumes under an open directory, parents first. Empty on other file systems."""
     try:
-        found = _direct_children(top)
+        subvolume_ids = _direct_children(top)
     except OSError as error:
         if error.errno == errno.ENOTTY:
             return
         raise
-    for number in found:
+    for number in subvolume_ids:
         yield number
         with open_by_id(top, number) as subvolume:
-            found += [child for child, _directory in _children(subvolume)]
+            subvolume_ids += [child for child, _directory in _children(subvolume)]
 
 
 def _direct_children(top: int) -> list[int]:
@@ -231,12 +231,12 @@ def _direct_children(top: int) -> list[int]:
 
 def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) -> bool:
     """Return whether a directory inode is `top` or is under it. `known` caches the result by inode number."""
-    way = []
+    ancestors = []
     while directory not in known:
-        way.append(directory)
+        ancestors.append(directory)
         with open_by_id(top, subvolume, directory) as descriptor:
             directory = _parent_inode(descriptor)
-    known.update(dict.fromkeys(way, known[directory]))
+    known.update(dict.fromkeys(ancestors, known[directory]))
     return known[directory]
 
 

@@ -173,17 +173,17 @@ class RbdDevices:
     async def _holders(self, name: str) -> dict[str, str]:
         """Return an image's lock as {client: locker}. Empty if the image is unlocked or does not exist."""
         try:
-            found = await self.access.rbd_json("lock", "ls", self.access.image(name))
+            locks = await self.access.rbd_json("lock", "ls", self.access.image(name))
         except DriverError as error:
             if NO_IMAGE in str(error):
                 return {}
             raise
-        return {lock["id"]: lock["locker"] for lock in found}
+        return {lock["id"]: lock["locker"] for lock in locks}
 
     async def _is_watching(self, name: str, client: str) -> bool:
         """Return whether a client is still a watcher of an image."""
-        found = await self.access.rbd_json("status", self.access.image(name))
-        return any(watcher["address"] == client for watcher in found["watchers"])
+        status = await self.access.rbd_json("status", self.access.image(name))
+        return any(watcher["address"] == client for watcher in status["watchers"])
 
     async def _unlock(self, name: str, client: str) -> None:
         holders = await self._holders(name)

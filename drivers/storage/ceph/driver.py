@@ -62,12 +62,12 @@ class Ceph(BlockDriver, StreamingDriver):
         config = self.config
         async with Rollback() as undo:
             if PRISTINE not in config:
-                place = OsdPool(access)
+                osd_pool = OsdPool(access)
                 reuses = is_true(self.config.get("ceph.osd.force_reuse"))
                 groups = str(parse_size(self._setting("ceph.osd.pg_num")))
-                found = await place.claim(groups, f"{self._member_id}/{self.pool}", force_reuse=reuses)
-                undo.add(f"release the OSD pool {access.pool}", place.release, {**config, **found})
-                config = {**config, "source": access.pool, "ceph.osd.pool_name": access.pool, **found}
+                claimed = await osd_pool.claim(groups, f"{self._member_id}/{self.pool}", force_reuse=reuses)
+                undo.add(f"release the OSD pool {access.pool}", osd_pool.release, {**config, **claimed})
+                config = {**config, "source": access.pool, "ceph.osd.pool_name": access.pool, **claimed}
             own = Ceph(self._state, self.pool, without_empty(config))
             undo.add(f"unmount the storage pool {self.pool}", own.unmount)
             await own.mount()
@@ -104,8 +104,8 @@ class Ceph(BlockDriver, StreamingDriver):
     # Volumes.
 
     async def _list_volumes(self) -> list[Volume]:
-        found = [_volume_of(name, self._suffix) for name in await self._images.names()]
-        return [volume for volume in found if volume is not None]
+        volumes = [_volume_of(name, self._suffix) for name in await self._images.names()]
+        return [volume for volume in volumes if volume is not None]
 
     def _name(self, volume: Volume) -> str:
         return f"{volume.kind}_{quote(volume.name, safe='')}{self._suffix if volume.kind is Kind.IMAGE else ''}"
@@ -188,9 +188,9 @@ class Ceph(BlockDriver, StreamingDriver):
             await self.configure_volume(target)
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, freezer: Freezer | None = None
     ) -> Path:
-        path = await super().copy_volume(source, target, origin=origin, still=still)
+        path = await super().copy_volume(source, target, origin=origin, freezer=freezer)
         if source.kind is not Kind.IMAGE and not target.kind.is_snapshot:
             is_apart = source.kind is target.kind and is_false(self.config.get("ceph.rbd.clone_copy"))
             await self._images.flatten_if_needed(self._name(target), always=is_apart)

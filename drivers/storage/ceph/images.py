@@ -43,8 +43,8 @@ class RbdImages:
 
     async def names(self) -> list[str]:
         """Return the names of all RBD images in the OSD pool, including foreign ones."""
-        found: list[str] = await self.access.rbd_json("ls", self.access.pool)
-        return found
+        image_names: list[str] = await self.access.rbd_json("ls", self.access.pool)
+        return image_names
 
     async def has_pool(self) -> bool:
         """Return whether the OSD pool exists."""
@@ -90,8 +90,8 @@ class RbdImages:
 
     async def _origin(self, name: str) -> str:
         """Return the name of an RBD image's parent, or "" if it is not a clone."""
-        found = await self.access.rbd_json("info", self.access.image(name))
-        return str(found.get("parent", {}).get("image", ""))
+        info = await self.access.rbd_json("info", self.access.image(name))
+        return str(info.get("parent", {}).get("image", ""))
 
     async def delete(self, name: str) -> None:
         """Delete an RBD image if it exists. If it still has clones, it is renamed and deleted with the last.
@@ -136,11 +136,11 @@ class RbdImages:
 
         No clone may be in progress.
         """
-        found = await self.access.list_with_parents()
-        for one in found:
-            if one.get("snapshot", "").startswith(f"{self.member}."):
-                await self._rbd("snap rm", f"{one['image']}@{one['snapshot']}", "--no-progress")
-        origins = {one["parent"]["image"] for one in found if "parent" in one}
+        listing = await self.access.list_with_parents()
+        for stat_result in listing:
+            if stat_result.get("snapshot", "").startswith(f"{self.member}."):
+                await self._rbd("snap rm", f"{stat_result['image']}@{stat_result['snapshot']}", "--no-progress")
+        origins = {stat_result["parent"]["image"] for stat_result in listing if "parent" in stat_result}
         for name in await self.names():
             if name.startswith(_ZOMBIE) and name not in origins:
                 await self.delete(name)
@@ -172,8 +172,8 @@ class RbdImages:
 
     async def metadata(self, name: str) -> dict[str, str]:
         """Return the metadata keys and values of an RBD image."""
-        found: dict[str, str] = json.loads(await self._rbd("image-meta list", name, "--format", "json") or "{}")
-        return found
+        values: dict[str, str] = json.loads(await self._rbd("image-meta list", name, "--format", "json") or "{}")
+        return values
 
     async def set_metadata(self, name: str, key: str, value: str) -> None:
         """Set a metadata key of an RBD image, or remove it if the value is empty."""

@@ -59,8 +59,8 @@ class OsdPool:
             if self._marker_image not in await images.names():
                 await images.create(self._marker_image, 0)
                 await images.set_metadata(self._marker_image, _CREATED_BY if is_new else _ADOPTED_BY, owner)
-            elif owner in (noted := await images.metadata(self._marker_image)).values():
-                is_new = noted.get(_CREATED_BY) == owner
+            elif owner in (marker := await images.metadata(self._marker_image)).values():
+                is_new = marker.get(_CREATED_BY) == owner
             elif not force_reuse:
                 raise DriverError(_FOREIGN.format(self.access))
         return {"ceph.osd.pg_num": pg_num, PRISTINE: str(is_new).lower()}

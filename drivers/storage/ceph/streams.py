@@ -107,16 +107,16 @@ async def _changes(source: _Reader, digests: dict[int, bytes]) -> AsyncGenerator
     """
     await source.expect(_BANNER + _NAME)
     await source.text()  # Drop the snapshot name, or the receiver would create a snapshot.
-    size, gone = await source.size(), set(digests)
+    size, removed = await source.size(), set(digests)
     yield _SIZE + _NUMBER.pack(size)
     async with aclosing(_blocks(source, size)) as blocks:
         async for offset, block in blocks:
-            gone.discard(offset)
+            removed.discard(offset)
             digest = (await trio.to_thread.run_sync(sha256, block)).digest()
             if digests.get(offset) != digest:
                 digests[offset] = digest
                 yield _record(offset, len(block), b"" if block == _EMPTY else block)
-    for offset in sorted(gone):
+    for offset in sorted(removed):
         del digests[offset]
         if offset < size:
             yield _record(offset, min(_BLOCK, size - offset))

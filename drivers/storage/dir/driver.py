@@ -132,7 +132,7 @@ class Dir(Driver):
         return path
 
     async def copy_volume(
-        self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Freezer | None = None
+        self, source: Volume, target: Volume, *, origin: Driver | None = None, freezer: Freezer | None = None
     ) -> Path:
         pool = origin or self
         path = self.path(target)
@@ -140,7 +140,7 @@ class Dir(Driver):
             await self._make_directory(target)
             undo.add(f"remove {path}", self._remove, path)
             async with pool.mounted(source) as files:
-                await fsutil.copy_into_empty(files, path, limit=pool.config.get("rsync.bwlimit", ""), still=still)
+                await fsutil.copy_into_empty(files, path, limit=pool.config.get("rsync.bwlimit", ""), freezer=freezer)
             await fsutil.sync(path)
         return path
 

@@ -136,9 +136,9 @@ class LvmBacking:
         name = await find_by_tag(self._tag)
         if name and name != self.group.name:
             await lvm("vgrename", name, self.group.name)
-        found = await self.group.thin_pool() if name else ""
-        if found and thin_pool and found != thin_pool:
-            await self.group.rename(found, thin_pool)
+        existing = await self.group.thin_pool() if name else ""
+        if existing and thin_pool and existing != thin_pool:
+            await self.group.rename(existing, thin_pool)
 
     # The loop device.
 

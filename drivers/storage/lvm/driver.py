@@ -121,8 +121,8 @@ class Lvm(BlockDriver):
         return bool(self._thin_pool) and await super()._can_clone(source, target)
 
     async def _list_volumes(self) -> list[Volume]:
-        found = [volume_of(name) for name in await self._group.volumes()]
-        return [volume for volume in found if volume is not None]
+        volumes = [volume_of(name) for name in await self._group.volumes()]
+        return [volume for volume in volumes if volume is not None]
 
     async def _create_device(self, volume: Volume, size: int, kind: str) -> None:
         await self._group.create_volume(name_of(volume), size, self._thin_pool)

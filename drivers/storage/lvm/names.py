@@ -33,9 +33,9 @@ def volume_of(name: str) -> Volume | None:
 
 
 def _escape(name: str) -> str:
-    return _DISALLOWED.sub(lambda found: b"+%02x" % found[0][0], name.encode()).decode().replace("-", "--")
+    return _DISALLOWED.sub(lambda match: b"+%02x" % match[0][0], name.encode()).decode().replace("-", "--")
 
 
 def _unescape(text: str) -> str:
-    plain = _ESCAPED.sub(lambda found: bytes([int(found[1], 16)]), text.replace("--", "-").encode())
+    plain = _ESCAPED.sub(lambda match: bytes([int(match[1], 16)]), text.replace("--", "-").encode())
     return plain.decode(errors="replace")

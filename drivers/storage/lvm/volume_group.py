@@ -64,8 +64,8 @@ async def _lvm_retrying(*args: str | Path) -> None:
 
 async def _report(tool: str, kind: str, fields: str, *args: str) -> list[dict[str, Any]]:
     shape = ("--reportformat", "json", "--units", "b", "--nosuffix", "--options", fields)
-    found: list[dict[str, Any]] = json.loads(await lvm(tool, *shape, *args))["report"][0][kind]
-    return found
+    rows: list[dict[str, Any]] = json.loads(await lvm(tool, *shape, *args))["report"][0][kind]
+    return rows
 
 
 async def find_by_tag(tag: str) -> str:
@@ -87,12 +87,12 @@ class VolumeGroup:
     async def tags(self) -> list[str] | None:
         """Return the volume group's tags, or None if the group does not exist."""
         groups = await _report("vgs", "vg", "vg_name,vg_tags")
-        found = [group["vg_tags"] for group in groups if group["vg_name"] == self.name]
-        return [tag for tag in found[0].split(",") if tag] if found else None
+        tags = [group["vg_tags"] for group in groups if group["vg_name"] == self.name]
+        return [tag for tag in tags[0].split(",") if tag] if tags else None
 
     async def create(self, device: Path, tags: Iterable[str]) -> None:
         """Create the volume group on a device, with automatic activation at boot disabled."""
-        args = [word for tag in tags for word in ("--addtag", tag)]
+        args = [arg for tag in tags for arg in ("--addtag", tag)]
         await self._change("vgcreate", "--yes", "--setautoactivation", "n", *args, self.name, device)
         await self.resize_physical_volume(device)
 
@@ -113,8 +113,8 @@ class VolumeGroup:
         await lvm("pvremove", "--yes", *devices)
 
     async def _devices(self) -> list[str]:
-        found = await _report("pvs", "pv", "pv_name,vg_name")
-        return [one["pv_name"] for one in found if one["vg_name"] == self.name]
+        rows = await _report("pvs", "pv", "pv_name,vg_name")
+        return [stat_result["pv_name"] for stat_result in rows if stat_result["vg_name"] == self.name]
 
     async def _change(self, *args: str | Path) -> None:
         """Run an LVM command that changes the volume group, and flush the group's devices.
@@ -125,9 +125,9 @@ class VolumeGroup:
         try:
             await _lvm_retrying(*args)
         except DriverError as error:
-            if not (found := _SNAPSHOT_EXISTS.search(str(error))):
+            if not (match := _SNAPSHOT_EXISTS.search(str(error))):
                 raise
-            await self._repair_transaction_id(*found.groups())
+            await self._repair_transaction_id(*match.groups())
             await _lvm_retrying(*args)
         for device in await self._devices():
             await fsutil.sync_device(Path(device))
@@ -157,13 +157,13 @@ class VolumeGroup:
 
     async def volumes(self, thin_pool: str = "") -> list[str]:
         """Return the names of all logical volumes, or only of those in `thin_pool`."""
-        found = await _report("lvs", "lv", "lv_name,pool_lv", self.name)
-        return [one["lv_name"] for one in found if not thin_pool or one["pool_lv"] == thin_pool]
+        rows = await _report("lvs", "lv", "lv_name,pool_lv", self.name)
+        return [stat_result["lv_name"] for stat_result in rows if not thin_pool or stat_result["pool_lv"] == thin_pool]
 
     async def size(self, volume: str) -> int:
         """Return the size of a logical volume in bytes."""
-        [found] = await _report("lvs", "lv", "lv_size", f"{self.name}/{volume}")
-        return int(found["lv_size"])
+        [row] = await _report("lvs", "lv", "lv_size", f"{self.name}/{volume}")
+        return int(row["lv_size"])
 
     async def rounded(self, size: int) -> int:
         """Round a size up to a multiple of the volume group's extent size."""
@@ -184,13 +184,13 @@ class VolumeGroup:
 
     async def thin_pool(self) -> str:
         """Return the name of the volume group's thin pool, or "" if it has none."""
-        found = await _report("lvs", "lv", "lv_name,segtype", self.name)
-        return next((str(one["lv_name"]) for one in found if one["segtype"] == "thin-pool"), "")
+        rows = await _report("lvs", "lv", "lv_name,segtype", self.name)
+        return next((str(stat_result["lv_name"]) for stat_result in rows if stat_result["segtype"] == "thin-pool"), "")
 
     async def options(self, volume: str) -> str:
         """Return the mount options stored for a logical volume, or "" if there are none."""
-        [found] = await _report("lvs", "lv", "lv_tags", f"{self.name}/{volume}")
-        tags = (tag for tag in found["lv_tags"].split(",") if tag.startswith(_OPTIONS_TAG))
+        [row] = await _report("lvs", "lv", "lv_tags", f"{self.name}/{volume}")
+        tags = (tag for tag in row["lv_tags"].split(",") if tag.startswith(_OPTIONS_TAG))
         return next(tags, "").removeprefix(_OPTIONS_TAG).replace("&", ",")
 
     async def set_options(self, volume: str, options: str) -> None:
@@ -198,7 +198,7 @@ class VolumeGroup:
         if (old := await self.options(volume)) != options:
             args = [("--deltag", old)] if old else []
             args += [("--addtag", options)] if options else []
-            tags = [part for word, value in args for part in (word, _OPTIONS_TAG + value.replace(",", "&"))]
+            tags = [part for arg, value in args for part in (arg, _OPTIONS_TAG + value.replace(",", "&"))]
             await self._change("lvchange", *tags, f"{self.name}/{volume}")
 
     async def create_thin_pool(self, name: str) -> None:
@@ -211,20 +211,22 @@ class VolumeGroup:
 
     async def grow_thin_pool(self, name: str) -> None:
         """Extend the thin pool by all free space in the volume group, growing its metadata in proportion."""
-        whole, usage = f"{self.name}/{name}", await self.usage()
-        [pool] = await _report("lvs", "lv", "lv_metadata_size", whole)
+        thin_pool, usage = f"{self.name}/{name}", await self.usage()
+        [pool] = await _report("lvs", "lv", "lv_metadata_size", thin_pool)
         metadata = await self.rounded(_metadata_for(usage.total))
         # LVM keeps a spare copy of the metadata volume.
         if 0 < 2 * (metadata - int(pool["lv_metadata_size"])) <= usage.total - usage.used:
-            await self._change("lvextend", "--poolmetadatasize", _sectors(metadata), whole)
+            await self._change("lvextend", "--poolmetadatasize", _sectors(metadata), thin_pool)
             usage = await self.usage()
         if usage.used < usage.total:
-            await self._change("lvextend", "--extents", "+100%FREE", whole)
+            await self._change("lvextend", "--extents", "+100%FREE", thin_pool)
 
     async def create_volume(self, volume: str, size: int, thin_pool: str = "") -> None:
         """Create a logical volume, thinly provisioned if `thin_pool` is given."""
-        place = ("--virtualsize", _sectors(size), "--thinpool", thin_pool) if thin_pool else ("--size", _sectors(size))
-        await self._change("lvcreate", "--yes", "--wipesignatures", "y", *place, "--name", volume, self.name)
+        size_args = (
+            ("--virtualsize", _sectors(size), "--thinpool", thin_pool) if thin_pool else ("--size", _sectors(size))
+        )
+        await self._change("lvcreate", "--yes", "--wipesignatures", "y", *size_args, "--name", volume, self.name)
 
     async def snapshot(self, source: str, target: str) -> None:
         """Create a thin snapshot of a logical volume."""

@@ -54,9 +54,9 @@ async def _receive(blocks: AsyncIterator[bytes], member: str, snapshot: str, bas
     identity = _check(head, member, base)
     async with (
         command.running("zfs", "receive", "-u", snapshot, name=f"receiving {member}", stdin=subprocess.PIPE) as process,
-        aclosing(tar_transfer.prepend(head, blocks)) as whole,
+        aclosing(tar_transfer.prepend(head, blocks)) as receiver,
     ):
-        await tar_transfer.feed(process, whole)
+        await tar_transfer.feed(process, receiver)
     return identity
 
 

@@ -73,8 +73,8 @@ class Datasets:
 
     async def all(self) -> list[str]:
         """Return the relative names of all datasets, including the parent dataset of each volume type."""
-        found = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", "name", self.base)
-        return [name.removeprefix(f"{self.base}/") for [name] in found if name != self.base]
+        listing = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", "name", self.base)
+        return [name.removeprefix(f"{self.base}/") for [name] in listing if name != self.base]
 
     async def create(self, name: str) -> None:
         """Create an empty dataset."""
@@ -120,8 +120,8 @@ class Datasets:
 
     async def release_stale_snapshots(self) -> None:
         """Release the temporary snapshots that a previous daemon process left behind. The pool must be idle."""
-        found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self.base)
-        left = [name for name, leaves in found if leaves == "off" and _SNAPSHOT.fullmatch(name)]
+        listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self.base)
+        left = [name for name, leaves in listing if leaves == "off" and _SNAPSHOT.fullmatch(name)]
         try:
             await self.release_snapshots(left)
         except DriverError as error:
@@ -139,17 +139,17 @@ class Datasets:
         async with _delete_locks[self.base]:
             if name in await self.all():  # Check the list, because `zfs` fails on names that it considers invalid.
                 clones = await self._clones(path)
-                heirs = [clone for clone in clones if self._is_volume(clone)]
-                if clones and not heirs:
+                volume_clones = [clone for clone in clones if self._is_volume(clone)]
+                if clones and not volume_clones:
                     raise DriverError(_has_clones_message(path, clones))
-                if heirs:
-                    await _promote(heirs[0], path)
+                if volume_clones:
+                    await _promote(volume_clones[0], path)
                 await destroy("-r", path)
 
     async def _clones(self, path: str) -> list[str]:
         """Return the clones of a dataset's newest cloned snapshot. Promoting one also moves all older snapshots."""
-        found = await zfs("list", "-H", "-d", "1", "-t", "snapshot", "-S", "createtxg", "-o", "clones", path)
-        return next((clones.split(",") for [clones] in found if clones not in ("", NONE)), [])
+        listing = await zfs("list", "-H", "-d", "1", "-t", "snapshot", "-S", "createtxg", "-o", "clones", path)
+        return next((clones.split(",") for [clones] in listing if clones not in ("", NONE)), [])
 
     async def require_no_foreign(self, *, include_datasets: bool) -> None:
         """Raise `DriverError` if deleting the pool would affect ZFS datasets that are not its volumes.
@@ -158,9 +158,9 @@ class Datasets:
             include_datasets: Also reject unrelated datasets under the pool's root dataset. Unrelated clones of volumes
                 are always rejected.
         """
-        found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,clones", self.base)
-        for snapshot, clones in found:
-            others = [one for one in clones.split(",") if one not in ("", NONE) and not self._is_volume(one)]
+        listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,clones", self.base)
+        for snapshot, clones in listing:
+            others = [clone for clone in clones.split(",") if clone not in ("", NONE) and not self._is_volume(clone)]
             if others:
                 raise DriverError(_has_clones_message(snapshot.partition("@")[0], others))
         others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in _TYPE_DATASETS]
@@ -200,14 +200,14 @@ def _has_clones_message(path: str, clones: Iterable[str]) -> str:
     )
 
 
-async def _promote(heir: str, path: str) -> None:
+async def _promote(clone: str, path: str) -> None:
     """Promote a clone so that it takes over the snapshots of the dataset `path`.
 
     Its quota is raised to cover them. Otherwise a nearly full clone could not be promoted, and its origin could never
     be deleted.
     """
-    quota, used = map(int, await get(heir, "quota", "used"))
+    quota, used = map(int, await get(clone, "quota", "used"))
     if quota:
         [taken] = await get(path, "used")
-        await zfs("set", f"quota={max(quota, used) + int(taken) + _UNACCOUNTED_BYTES}", heir)
-    await zfs("promote", heir)
+        await zfs("set", f"quota={max(quota, used) + int(taken) + _UNACCOUNTED_BYTES}", clone)
+    await zfs("promote", clone)

@@ -93,8 +93,8 @@ class Zfs(MountingDriver, StreamingDriver):
     # Volumes.
 
     async def _list_volumes(self) -> list[Volume]:
-        found = [_volume_of(name) for name in await self._datasets.all()]
-        return [volume for volume in found if volume is not None]
+        volumes = [_volume_of(name) for name in await self._datasets.all()]
+        return [volume for volume in volumes if volume is not None]
 
     async def _make(self, volume: Volume) -> None:
         await self._datasets.create(_name_of(volume))
@@ -133,15 +133,15 @@ class Zfs(MountingDriver, StreamingDriver):
 
     async def unpack(self, tarball: Path, volumes: Mapping[str, Volume]) -> None:
         """Create volumes from the ZFS streams of an optimized backup. `volumes` is keyed by path in the tarball."""
-        await backups.unpack(self._datasets, tarball, {member: _name_of(one) for member, one in volumes.items()})
+        await backups.unpack(self._datasets, tarball, {member: _name_of(volume) for member, volume in volumes.items()})
         for volume in volumes.values():
             await self._expose(volume)
 
     @asynccontextmanager
-    async def temporary_clones(self, volumes: Sequence[Volume], still: Freezer | None) -> AsyncIterator[list[Volume]]:
+    async def temporary_clones(self, volumes: Sequence[Volume], freezer: Freezer | None) -> AsyncIterator[list[Volume]]:
         """Yield temporary clones of the given volumes."""
         copies = [streams.temporary_volume() for _ in volumes]
-        await self.copy_volumes(volumes, copies, still=still)
+        await self.copy_volumes(volumes, copies, freezer=freezer)
         try:
             yield copies
         finally:

@@ -48,11 +48,11 @@ async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes
 
 
 async def _plan(datasets: Datasets, ends: Sequence[str]) -> list[tuple[str, str | None]]:
-    found = await zfs(
+    listing = await zfs(
         "list", "-H", "-p", "-r", "-t", "filesystem,snapshot", "-o", "name,origin,createtxg", datasets.base
     )
-    origins = {name: origin for name, origin, _moment in found if "@" not in name}
-    created = {name: int(moment) for name, _origin, moment in found if "@" in name}
+    origins = {name: origin for name, origin, _moment in listing if "@" not in name}
+    created = {name: int(moment) for name, _origin, moment in listing if "@" in name}
     return plan(ends, origins, created)
 
 
@@ -69,9 +69,13 @@ def plan(ends: Sequence[str], origins: Mapping[str, str], created: Mapping[str, 
     """
     ancestries = [_ancestry(end, origins, created) for end in ends]
     common: dict[frozenset[int], str] = {}
-    for snapshot in sorted({one for way in ancestries for one in way.values()}, key=created.__getitem__):
+    for snapshot in sorted(
+        {origin for ancestry in ancestries for origin in ancestry.values()}, key=created.__getitem__
+    ):
         dataset, moment = _dataset(snapshot), created[snapshot]
-        users = frozenset(n for n, way in enumerate(ancestries) if dataset in way and moment <= created[way[dataset]])
+        users = frozenset(
+            n for n, ancestry in enumerate(ancestries) if dataset in ancestry and moment <= created[ancestry[dataset]]
+        )
         common[users] = snapshot
     steps = sorted(common.items(), key=lambda step: created[step[1]])
     return [
@@ -85,11 +89,11 @@ def _ancestry(end: str, origins: Mapping[str, str], created: Mapping[str, int]) 
 
     The result starts with the snapshot `end` itself and goes back in time.
     """
-    way = {}
+    ancestry = {}
     while end in created:  # Stop at origins outside the pool.
-        way[_dataset(end)] = end
+        ancestry[_dataset(end)] = end
         end = origins[_dataset(end)]
-    return way
+    return ancestry
 
 
 def _dataset(snapshot: str) -> str:
@@ -110,14 +114,14 @@ async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterato
     line, _, rest = head.partition(b"\n")
     steps = json.loads(line)
     spare = [str(temporary_volume().path) for _ in range(max(number for number, _base in steps) + 1 - len(names))]
-    places = [datasets.path(name) for name in (*names, *spare)]
-    snapshots = [f"{places[number]}@{uuid.uuid4().hex}" for number, _base in steps]
+    paths = [datasets.path(name) for name in (*names, *spare)]
+    snapshots = [f"{paths[number]}@{uuid.uuid4().hex}" for number, _base in steps]
     args = []
     for snapshot, (number, base) in zip(snapshots, steps, strict=True):
         args += [snapshots[base] if base is not None and steps[base][0] != number else "", snapshot]
     try:
         async with command.running(
-            *("bash", "-c", _RECEIVE, "receive", *args), name=f"receiving {places[-1]}", stdin=subprocess.PIPE
+            *("bash", "-c", _RECEIVE, "receive", *args), name=f"receiving {paths[-1]}", stdin=subprocess.PIPE
         ) as process:
             await tar_transfer.feed(process, tar_transfer.prepend(rest, chunks))
         await datasets.release_snapshots(snapshots)

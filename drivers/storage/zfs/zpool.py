@@ -63,9 +63,9 @@ class ZfsBacking:
 
     async def create_type_datasets(self) -> None:
         """Create the missing parent dataset of each volume type. A crash or an older version may have left some out."""
-        there = await Datasets(self.dataset).all()
+        existing = await Datasets(self.dataset).all()
         for directory, _mode in DIRECTORIES.values():
-            if directory not in there:
+            if directory not in existing:
                 await zfs("create", "-p", f"{self.dataset}/{directory}")
 
     async def _make(self) -> str:
@@ -89,7 +89,7 @@ class ZfsBacking:
         if await exists(self._zpool):
             raise DriverError(f'A zpool "{self._zpool}" already exists. Specify a different zfs.pool_name')
         properties = {**_PROPERTIES, "compression": "on", _OWNER_PROPERTY: self._owner, _CREATED_PROPERTY: "zpool"}
-        args = [word for name, value in properties.items() for word in ("-O", f"{name}={value}")]
+        args = [arg for name, value in properties.items() for arg in ("-O", f"{name}={value}")]
         await run("zpool", "create", "-m", "legacy", *args, self.dataset, disk)
 
     async def _adopt_dataset(self) -> None:
@@ -100,7 +100,7 @@ class ZfsBacking:
         await self._require_free()
         args = [f"{name}={value}" for name, value in {**_PROPERTIES, _OWNER_PROPERTY: self._owner}.items()]
         if not await exists(self.dataset):
-            options = [word for one in (*args, f"{_CREATED_PROPERTY}=dataset") for word in ("-o", one)]
+            options = [arg for option in (*args, f"{_CREATED_PROPERTY}=dataset") for arg in ("-o", option)]
             await zfs("create", "-p", *options, self.dataset)
             return
         if len(await zfs("list", "-H", "-r", "-t", "all", "-o", "name", self.dataset)) > 1:
@@ -109,12 +109,12 @@ class ZfsBacking:
 
     async def _require_free(self) -> None:
         """Raise `DriverError` if the dataset belongs to another pool, or is inside one and would be deleted with it."""
-        found = self.dataset
-        while not await exists(found):
-            found = found.rpartition("/")[0]
-        [owner] = await get(found, _OWNER_PROPERTY)
+        current = self.dataset
+        while not await exists(current):
+            current = current.rpartition("/")[0]
+        [owner] = await get(current, _OWNER_PROPERTY)
         if owner != NONE:
-            raise DriverError(f'LXD already uses ZFS dataset "{found}" for pool "{owner}"')
+            raise DriverError(f'LXD already uses ZFS dataset "{current}" for pool "{owner}"')
 
     async def release(self) -> None:
         """Delete all volumes, and the zpool, dataset and loop file if they were created for the pool.
@@ -123,14 +123,14 @@ class ZfsBacking:
             DriverError: That would destroy foreign datasets or clones.
         """
         if await self.is_claimed():
-            [made] = await get(self.dataset, _CREATED_PROPERTY)
+            [created] = await get(self.dataset, _CREATED_PROPERTY)
             datasets = Datasets(self.dataset)
-            await datasets.require_no_foreign(include_datasets=made != NONE)
-            if made == "zpool":
+            await datasets.require_no_foreign(include_datasets=created != NONE)
+            if created == "zpool":
                 await retry_while_busy(lambda: run("zpool", "destroy", self.dataset), BUSY)
             else:
                 await self._empty(datasets)
-                if made == "dataset":
+                if created == "dataset":
                     await destroy(self.dataset)
                 else:
                     await zfs("inherit", _OWNER_PROPERTY, self.dataset)
@@ -139,8 +139,8 @@ class ZfsBacking:
     async def _empty(self, datasets: Datasets) -> None:
         """Delete the pool's datasets one by one. A recursive destroy would include foreign clones created meanwhile."""
         directories = [directory for directory, _mode in DIRECTORIES.values()]
-        found = [name for name in await datasets.all() if name.partition("/")[0] in directories]
-        for name in sorted(found, key=lambda name: name in directories):
+        volumes = [name for name in await datasets.all() if name.partition("/")[0] in directories]
+        for name in sorted(volumes, key=lambda name: name in directories):
             await datasets.delete(name)
 
     async def grow(self) -> None:

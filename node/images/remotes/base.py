@@ -45,7 +45,7 @@ class ImageServer(Protocol):
     async def find(self, name: str) -> FoundImage:
         """Look up an image by alias or fingerprint prefix."""
 
-    async def download(self, found: FoundImage, write: Write) -> None:
+    async def download(self, remote_image: FoundImage, write: Write) -> None:
         """Download an image and pass its parts to `write`, in the order in which its fingerprint hashes them."""
 
 
@@ -61,18 +61,18 @@ def validate_fingerprint(fingerprint: str, server: str) -> str:
     return fingerprint
 
 
-async def fetch(file: RemoteFile, way: ConnectionOptions, write: Write) -> None:
+async def fetch(file: RemoteFile, options: ConnectionOptions, write: Write) -> None:
     """Download one image file and pass its bytes to `write`.
 
     Raises:
         NodeError: The download failed or the hash does not match.
     """
-    got = hashlib.sha256()
-    async with http_client.exchange(file.url, way) as exchange:
+    digest = hashlib.sha256()
+    async with http_client.exchange(file.url, options) as exchange:
         if exchange.status != 200:
             raise NodeError(f"Unable to fetch {file.url}: {exchange.status}")
         async for chunk in exchange.chunks():
-            got.update(chunk)
+            digest.update(chunk)
             await write(file.part, chunk)
-    if got.hexdigest() != file.sha256:
-        raise NodeError(f"Hash mismatch for {file.url}: {got.hexdigest()} != {file.sha256}")
+    if digest.hexdigest() != file.sha256:
+        raise NodeError(f"Hash mismatch for {file.url}: {digest.hexdigest()} != {file.sha256}")

@@ -35,9 +35,9 @@ class _ApiImage(msgspec.Struct):
 class LxdServer:
     """Image server client for LXD's API. `secret` grants access to one private image."""
 
-    def __init__(self, source: Remote, secret: str, way: ConnectionOptions) -> None:
+    def __init__(self, source: Remote, secret: str, options: ConnectionOptions) -> None:
         self._url = f"{source.server}/1.0/images"
-        self._way = way
+        self._connect_options = options
         self._query = f"?secret={quote(secret)}" if secret else ""
 
     async def find(self, name: str) -> FoundImage:
@@ -60,12 +60,12 @@ class LxdServer:
         return str(body.get("target", "")) if isinstance(body, dict) else ""
 
     async def _get(self, path: str) -> HttpResponse:
-        return await http_client.fetch(f"{self._url}/{path}", self._way, limit=_MAX_RESPONSE_SIZE)
+        return await http_client.fetch(f"{self._url}/{path}", self._connect_options, limit=_MAX_RESPONSE_SIZE)
 
-    async def download(self, found: FoundImage, write: Write) -> None:
+    async def download(self, remote_image: FoundImage, write: Write) -> None:
         """Download an image and pass its bytes to `write`. For a split image, the metadata comes first."""
-        url = f"{self._url}/{found.fingerprint}/export"
-        async with http_client.exchange(url + self._query, self._way) as exchange:
+        url = f"{self._url}/{remote_image.fingerprint}/export"
+        async with http_client.exchange(url + self._query, self._connect_options) as exchange:
             if exchange.status != 200:
                 raise NodeError(f"Unable to fetch {url}: {exchange.status}")
             await multipart.receive(exchange.headers.get("content-type", ""), exchange.chunks(), write)

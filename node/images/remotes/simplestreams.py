@@ -100,7 +100,7 @@ class Listing:
     def find(self, name: str) -> FoundImage:
         """Look up an image by alias or fingerprint prefix. Raise NodeError unless exactly one matches."""
         wanted = self.aliases.get(name, name)
-        matching = [one for fingerprint, one in self.images.items() if fingerprint.startswith(wanted)]
+        matching = [candidate for fingerprint, candidate in self.images.items() if fingerprint.startswith(wanted)]
         if not matching or not wanted:
             raise NodeError("The requested image couldn't be found.")
         if len(matching) > 1:
@@ -114,16 +114,20 @@ def listing(server: str, products: Iterable[Products]) -> Listing:
     If several releases have the same alias, the first in sort order gets it. The alias points to that release's newest
     image.
     """
-    listed = [one for each in products for one in _listed(server, each)]
+    listed = [candidate for each in products for candidate in _listed(server, each)]
     # Truncate the names: they are compared for every version, and the sort holds the GIL.
-    listed.sort(key=lambda one: (one.product.os[:100], one.product.release[:100], -one.created_at))
+    listed.sort(
+        key=lambda candidate: (candidate.product.os[:100], candidate.product.release[:100], -candidate.created_at)
+    )
     aliases: dict[str, str] = {}
-    newest = {id(one.product): one for one in reversed(listed)}  # A product's other versions have the same aliases.
-    for one in (one for one in listed if one is newest[id(one.product)]):
-        for name in one.names():
+    newest = {
+        id(candidate.product): candidate for candidate in reversed(listed)
+    }  # A product's other versions have the same aliases.
+    for candidate in (candidate for candidate in listed if candidate is newest[id(candidate.product)]):
+        for name in candidate.names():
             short = name.removeprefix("ubuntu/") if server.startswith(_UBUNTU) else name
-            aliases.setdefault(short, one.found.fingerprint)
-    return Listing({one.found.fingerprint: one.found for one in listed}, aliases)
+            aliases.setdefault(short, candidate.found.fingerprint)
+    return Listing({candidate.found.fingerprint: candidate.found for candidate in listed}, aliases)
 
 
 def _listed(server: str, products: Products) -> Iterator[_Listed]:
@@ -133,11 +137,15 @@ def _listed(server: str, products: Products) -> Iterator[_Listed]:
         except ValueError:
             continue
         for serial, version in product.versions.items():
-            found = _found(server, version)
-            if found is None or not found.size or (created_at := _parse_date(serial[:8], "%Y%m%d")) is None:
+            remote_image = _found(server, version)
+            if (
+                remote_image is None
+                or not remote_image.size
+                or (created_at := _parse_date(serial[:8], "%Y%m%d")) is None
+            ):
                 continue
             image = _image(product, version, serial, created_at, architecture)
-            yield _Listed(product, replace(found, image=image), created_at)
+            yield _Listed(product, replace(remote_image, image=image), created_at)
 
 
 def _found(server: str, version: _Version) -> FoundImage | None:
@@ -193,47 +201,47 @@ class ListingCache:
     def __init__(self) -> None:
         self._entries: dict[tuple[str, ConnectionOptions], tuple[float, Listing]] = {}
 
-    async def get(self, server: str, way: ConnectionOptions) -> Listing:
+    async def get(self, server: str, options: ConnectionOptions) -> Listing:
         """Return a server's listing, from the cache if it is fresh and was fetched with the same connection options.
 
         Raises:
             NodeError: The server is unreachable and no listing from the last two hours is cached.
         """
-        key = server, way
+        key = server, options
         known, now = self._entries.get(key), trio.current_time()
         if known is not None and now < known[0] + _CACHE_TTL:
             return known[1]
         try:
-            found = await _fetch_listing(server, way)
+            listing = await _fetch_listing(server, options)
         except NodeError:
             if known is not None and now < known[0] + 2 * _CACHE_TTL:
                 return known[1]
             raise
-        self._entries = {one: each for one, each in self._entries.items() if now < each[0] + 2 * _CACHE_TTL}
-        self._entries[key] = now, found
-        return found
+        self._entries = {candidate: each for candidate, each in self._entries.items() if now < each[0] + 2 * _CACHE_TTL}
+        self._entries[key] = now, listing
+        return listing
 
 
-async def _fetch_listing(server: str, way: ConnectionOptions) -> Listing:
-    lists = _ListFetcher(server, way)
+async def _fetch_listing(server: str, options: ConnectionOptions) -> Listing:
+    lists = _ListFetcher(server, options)
     index = await lists.get("streams/v1/index.json", _Index)
-    wanted = [one for one in index.index.values() if one.datatype == "image-downloads" and one.products]
-    products = [await lists.get(one.path, Products) for one in wanted]
+    wanted = [entry for entry in index.index.values() if entry.datatype == "image-downloads" and entry.products]
+    products = [await lists.get(controller.path, Products) for controller in wanted]
     return await trio.to_thread.run_sync(listing, server, products)
 
 
 class _ListFetcher:
     """Fetches the JSON lists of one server under a shared size limit, because the server controls their number."""
 
-    def __init__(self, server: str, way: ConnectionOptions) -> None:
+    def __init__(self, server: str, options: ConnectionOptions) -> None:
         self._server = server
-        self._way = way
+        self._connect_options = options
         self._remaining_budget = _MEMORY_BUDGET
 
     async def get(self, path: str, kind: type[T]) -> T:
         """Fetch and decode one simplestreams JSON file. Raise NodeError if it is missing, invalid or too large."""
         url = f"{self._server}/{path}"
-        response = await http_client.fetch(url, self._way, limit=self._remaining_budget)
+        response = await http_client.fetch(url, self._connect_options, limit=self._remaining_budget)
         if response.status != 200:
             raise NodeError(f"Unable to fetch {url}: {response.status}")
         commas = sum(map(response.body.count, (b",", rb"\u002c", rb"\u002C")))
@@ -249,18 +257,18 @@ class _ListFetcher:
 class SimplestreamsServer:
     """Image server client for the simplestreams protocol."""
 
-    def __init__(self, source: Remote, secret: str, way: ConnectionOptions, listings: ListingCache) -> None:
+    def __init__(self, source: Remote, secret: str, options: ConnectionOptions, listings: ListingCache) -> None:
         if secret:
             raise NodeError("Private images aren't supported by the simplestreams protocol")
         self._server = source.server
-        self._way = way
+        self._connect_options = options
         self._listings = listings
 
     async def find(self, name: str) -> FoundImage:
         """Look up an image by alias or fingerprint prefix."""
-        return (await self._listings.get(self._server, self._way)).find(name)
+        return (await self._listings.get(self._server, self._connect_options)).find(name)
 
-    async def download(self, found: FoundImage, write: Write) -> None:
+    async def download(self, remote_image: FoundImage, write: Write) -> None:
         """Download an image's metadata and rootfs files, verifying the hash of each, and pass them to `write`."""
-        for file in found.files:
-            await fetch(file, self._way, write)
+        for file in remote_image.files:
+            await fetch(file, self._connect_options, write)

@@ -14,27 +14,27 @@ from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch, vali
 class DirectServer:
     """Image server client for a single unified image at a URL."""
 
-    def __init__(self, source: Remote, way: ConnectionOptions) -> None:
+    def __init__(self, source: Remote, options: ConnectionOptions) -> None:
         self._url = source.server
-        self._way = way
+        self._connect_options = options
 
     async def find(self, name: str) -> FoundImage:
         """Return the image at the URL. `name` must be its fingerprint."""
         return FoundImage(validate_fingerprint(name, self._url))
 
-    async def download(self, found: FoundImage, write: Write) -> None:
+    async def download(self, remote_image: FoundImage, write: Write) -> None:
         """Download the image file and pass its bytes to `write`."""
-        await fetch(RemoteFile(PARTS[0], self._url, found.fingerprint), self._way, write)
+        await fetch(RemoteFile(PARTS[0], self._url, remote_image.fingerprint), self._connect_options, write)
 
 
-async def resolve_url(url: str, way: ConnectionOptions, architectures: Iterable[int], version: str) -> Remote:
+async def resolve_url(url: str, options: ConnectionOptions, architectures: Iterable[int], version: str) -> Remote:
     """Resolve a `url` image source through the LXD-Image-URL and LXD-Image-Hash response headers.
 
     Raises:
         NodeError: The request failed or a header is missing.
     """
     request_headers = {"LXD-Server-Architectures": ", ".join(map(str, architectures)), "LXD-Server-Version": version}
-    async with http_client.exchange(url, way, method="HEAD", headers=request_headers) as exchange:
+    async with http_client.exchange(url, options, method="HEAD", headers=request_headers) as exchange:
         headers = exchange.headers
     if not headers.get("lxd-image-hash"):
         raise NodeError("Missing LXD-Image-Hash header")

@@ -24,8 +24,8 @@ def check_name(name: str) -> None:
 
 def list_backups(view: View, container: str) -> list[tuple[str, Backup]]:
     """Return (ID, record) for each completed backup of the container with the given ID, oldest first."""
-    found = [(id, one) for id, one in view.all(BACKUPS, container) if one.phase == "created"]
-    return sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name))
+    matches = [(id, backup) for id, backup in view.all(BACKUPS, container) if backup.phase == "created"]
+    return sorted(matches, key=lambda pair: (pair[1].created_at, pair[1].name))
 
 
 def find(view: View, container: str, name: str) -> tuple[str, Backup]:
@@ -45,7 +45,9 @@ def unfinished(view: View, member: int) -> Iterator[tuple[str, str]]:
     for container_id in sorted(view.state.groups(BACKUPS.name)):
         container = view.get(CONTAINERS, container_id)
         if container is not None and container.member == member:
-            yield from ((container_id, id) for id, one in view.all(BACKUPS, container_id) if one.phase != "created")
+            yield from (
+                (container_id, id) for id, backup in view.all(BACKUPS, container_id) if backup.phase != "created"
+            )
 
 
 def next_name(view: View, container: str) -> str:

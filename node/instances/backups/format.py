@@ -41,19 +41,19 @@ class BackupInstance(msgspec.Struct):
     expires_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def to_backup_instance(found: Expanded) -> BackupInstance:
+def to_backup_instance(instance: Expanded) -> BackupInstance:
     """Convert a container or snapshot to its `backup.yaml` entry."""
     return BackupInstance(
-        name=found.name,
-        architecture=found.container.architecture,
-        description=found.container.description,
-        ephemeral=found.container.ephemeral,
-        config=dict(found.local),
-        devices=_copy_devices(found.container.devices),
-        profiles=list(found.profiles),
-        created_at=to_datetime(found.container.created_at),
-        last_used_at=to_datetime(found.status.last_used_at),
-        stateful=found.status.stateful,
+        name=instance.name,
+        architecture=instance.container.architecture,
+        description=instance.container.description,
+        ephemeral=instance.container.ephemeral,
+        config=dict(instance.local),
+        devices=_copy_devices(instance.container.devices),
+        profiles=list(instance.profiles),
+        created_at=to_datetime(instance.container.created_at),
+        last_used_at=to_datetime(instance.status.last_used_at),
+        stateful=instance.status.stateful,
     )
 
 
@@ -92,7 +92,7 @@ def read_subvolumes(text: bytes) -> tuple[Subvolume, ...]:
         Invalid: The text cannot be parsed.
     """
     header = _decode(text or b"{}", _Header, "optimized_header.yaml")
-    return tuple(one for one in header.subvolumes if one.path != "/")
+    return tuple(subvolume for subvolume in header.subvolumes if subvolume.path != "/")
 
 
 def read_index(text: bytes) -> Index:
@@ -123,17 +123,17 @@ def _decode(text: bytes, kind: type[T], name: str) -> T:
 def _without_nulls(document: Any) -> Any:
     """Drop null fields from parsed backup metadata. The free-form `config` and `devices` maps are left unchanged."""
     if isinstance(document, list):
-        return [_without_nulls(one) for one in document]
+        return [_without_nulls(entry) for entry in document]
     if not isinstance(document, dict) or ("config" not in document and "name" not in document):
         is_description = isinstance(document, dict) and document.keys() & {"container", "instance"}
         return {key: _without_nulls(value) for key, value in document.items()} if is_description else document
-    found = {key: value for key, value in document.items() if value not in _NULL}
-    nested = {key: _without_nulls(found[key]) for key in ("config", "snapshots") if key in found}
-    return found | nested
+    non_null = {key: value for key, value in document.items() if value not in _NULL}
+    nested = {key: _without_nulls(non_null[key]) for key in ("config", "snapshots") if key in non_null}
+    return non_null | nested
 
 
 async def write(
-    view: View, found: Expanded, snapshots: list[Snapshot], pool: Pool, location: str, *, optimized: bool = False
+    view: View, instance: Expanded, snapshots: list[Snapshot], pool: Pool, location: str, *, optimized: bool = False
 ) -> tuple[bytes, bytes]:
     """Return the contents of `index.yaml` and `backup.yaml` for a container.
 
@@ -144,17 +144,17 @@ async def write(
         optimized: The backup holds storage driver send streams instead of plain files.
     """
     description = {
-        "container": _container(found, location),
-        "snapshots": [_snapshot(view, found.id, one) for one in snapshots],
+        "container": _container(instance, location),
+        "snapshots": [_snapshot(view, instance.id, snapshot) for snapshot in snapshots],
         "pool": _pool(pool),
-        "volume": _volume(found.name, location),
+        "volume": _volume(instance.name, location),
     }
     index = {
-        "name": found.name,
+        "name": instance.name,
         "backend": pool.driver,
-        "privileged": is_true(found.config.get("security.privileged")),
-        "pool": found.container.pool,
-        **({"snapshots": [one.name for one in snapshots]} if snapshots else {}),
+        "privileged": is_true(instance.config.get("security.privileged")),
+        "pool": instance.container.pool,
+        **({"snapshots": [snapshot.name for snapshot in snapshots]} if snapshots else {}),
         "optimized": optimized,
         "optimized_header": optimized and pool.driver == "btrfs",
         "type": "container",
@@ -165,33 +165,33 @@ async def write(
 
 def write_header(subvolumes: list[Subvolume]) -> bytes:
     """Return the contents of `optimized_header.yaml`, which maps each send stream to its subvolume."""
-    return _encode({"subvolumes": [msgspec.structs.asdict(one) | {"uuid": ""} for one in subvolumes]})
+    return _encode({"subvolumes": [msgspec.structs.asdict(entry) | {"uuid": ""} for entry in subvolumes]})
 
 
 def _encode(document: dict[str, Any]) -> bytes:
     return yaml.safe_dump(document, sort_keys=False, allow_unicode=True).encode()
 
 
-def _common_fields(found: Expanded) -> dict[str, Any]:
+def _common_fields(instance: Expanded) -> dict[str, Any]:
     """Return the `backup.yaml` fields that containers and snapshots have in common."""
     return {
-        "architecture": found.container.architecture,
-        "config": dict(found.local),
-        "devices": _copy_devices(found.container.devices),
-        "ephemeral": found.container.ephemeral,
-        "profiles": list(found.profiles),
-        "stateful": found.status.stateful,
-        "description": found.container.description,
-        "created_at": _format_time(found.container.created_at),
-        "last_used_at": _format_time(found.status.last_used_at),
-        "expanded_config": dict(found.config),
-        "expanded_devices": _copy_devices(found.devices),
+        "architecture": instance.container.architecture,
+        "config": dict(instance.local),
+        "devices": _copy_devices(instance.container.devices),
+        "ephemeral": instance.container.ephemeral,
+        "profiles": list(instance.profiles),
+        "stateful": instance.status.stateful,
+        "description": instance.container.description,
+        "created_at": _format_time(instance.container.created_at),
+        "last_used_at": _format_time(instance.status.last_used_at),
+        "expanded_config": dict(instance.config),
+        "expanded_devices": _copy_devices(instance.devices),
     }
 
 
-def _container(found: Expanded, location: str) -> dict[str, Any]:
+def _container(instance: Expanded, location: str) -> dict[str, Any]:
     state = {"status": "Stopped", "status_code": 102, "location": location, "type": "container"}
-    return {"name": found.name, **_common_fields(found), **state}
+    return {"name": instance.name, **_common_fields(instance), **state}
 
 
 def _snapshot(view: View, container: str, snapshot: Snapshot) -> dict[str, Any]:

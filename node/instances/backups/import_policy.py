@@ -69,12 +69,14 @@ def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Br
     keys += [_IDS] if _exceeds(config.get(_IDS, ""), MIN_RANGE_SIZE) else []
     keys += [_SCHEDULE] if max_per_hour(config.get(_SCHEDULE, "")) > _MAX_SNAPSHOTS_PER_HOUR else []
     keys += [f"{len(devices)} devices"] if len(devices) > _MAX_DEVICES else []
-    return keys + [_describe(name, one) for name, one in sorted(devices.items()) if not _is_harmless(one, bridges)]
+    return keys + [
+        _describe(name, device) for name, device in sorted(devices.items()) if not _is_harmless(device, bridges)
+    ]
 
 
-def privileged_settings_of_container(view: View, found: Expanded) -> list[str]:
+def privileged_settings_of_container(view: View, instance: Expanded) -> list[str]:
     """Return the privileged keys and devices of a container, including those from its profiles."""
-    return privileged_settings(found.config, found.devices, _allowed_bridges(view))
+    return privileged_settings(instance.config, instance.devices, _allowed_bridges(view))
 
 
 def _exceeds(value: str, limit: int) -> bool:
@@ -110,7 +112,7 @@ def _allowed_bridges(view: View) -> Bridges:
     all VLANs.
     """
     default = map(expand_network, view.get_by_name(PROFILES, "default")[1].devices.values())
-    return {(one.name, None) for _, one in view.all(NETWORKS)} | {
+    return {(network.name, None) for _, network in view.all(NETWORKS)} | {
         _bridge_and_vlan(nic) for nic in default if nic.get("parent")
     }
 
@@ -129,20 +131,20 @@ def check_backup(view: View, index: Index, saved: Iterable[BackupInstance]) -> N
     Raises:
         NodeError: The backup has privileged settings. The message lists them.
     """
-    bridges, found = _allowed_bridges(view), dict[str, None]()
+    bridges, violations = _allowed_bridges(view), dict[str, None]()
     for part in saved:
-        found |= dict.fromkeys(
+        violations |= dict.fromkeys(
             (
                 *privileged_settings(part.config, part.devices, bridges),
                 *_privileged_profile_settings(view, part, bridges),
             )
         )
-        found |= dict.fromkeys(_hook_environment_keys(view, part))
+        violations |= dict.fromkeys(_hook_environment_keys(view, part))
     if index.optimized and index.backend == Zfs.name:
-        found[_ZFS_STREAMS] = None
-    if found:
+        violations[_ZFS_STREAMS] = None
+    if violations:
         raise NodeError(
-            f"The backup of {index.name} has settings that grant privileges on this host: {', '.join(found)}. "
+            f"The backup of {index.name} has settings that grant privileges on this host: {', '.join(violations)}. "
             "It is not an unmodified export of this cluster. If you trust its author, import it again after "
             '"lxc config set backups.trusted true", or with ?trusted=true in the request'
         )
@@ -166,6 +168,6 @@ def _privileged_profile_settings(view: View, saved: BackupInstance, bridges: Bri
     for _, profile in view.all(PROFILES):
         if profile.name in saved.profiles and profile.name != "default":
             yield from (
-                f"{one} of profile {profile.name}"
-                for one in privileged_settings(profile.config, profile.devices, bridges)
+                f"{setting} of profile {profile.name}"
+                for setting in privileged_settings(profile.config, profile.devices, bridges)
             )

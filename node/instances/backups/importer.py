@@ -134,7 +134,7 @@ async def restore(
             container = replace(
                 container, devices=_override_root_pool(view, container, view.get_by_name(POOLS, options.pool)[1].name)
             )
-        records = tuple(snapshot_from_backup(view, one) for one in snapshots)
+        records = tuple(snapshot_from_backup(view, snapshot) for snapshot in snapshots)
         origin = BackupSource(
             path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
         )
@@ -193,7 +193,7 @@ def _listed_snapshots(index: Index, description: BackupConfig) -> list[BackupIns
     # Otherwise a large snapshot could be processed thousands of times.
     if len(set(index.snapshots)) < len(index.snapshots):
         raise Invalid("Backup index lists the same snapshot twice")
-    known = {one.name.rpartition("/")[2]: one for one in description.snapshots}
+    known = {snapshot.name.rpartition("/")[2]: snapshot for snapshot in description.snapshots}
     for name in index.snapshots:
         check_name(name)
         if name not in known:

@@ -93,22 +93,22 @@ class Backups:
     async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with self._node.locks.hold(container, "backup"):
             readable(self._node, container)
-            found, live = expand(self._node.store.view(), container), self._runner.live(container)
-            volume = self._storage.container_path(found.container.pool, found.name)
+            instance, live = expand(self._node.store.view(), container), self._runner.live(container)
+            volume = self._storage.container_path(instance.container.pool, instance.name)
             if live:
                 await trio.Path(stage).mkdir(mode=0o700)
-                await fsutil.copy_into_empty(volume, stage, still=freezer_for(live))
+                await fsutil.copy_into_empty(volume, stage, freezer=freezer_for(live))
             else:
-                await self._pack(id, found, volume, container_only, compressor)
+                await self._pack(id, instance, volume, container_only, compressor)
         if live:
-            await self._pack(id, found, stage, container_only, compressor)
+            await self._pack(id, instance, stage, container_only, compressor)
 
-    async def _pack(self, id: str, found: Expanded, volume: Path, container_only: bool, compressor: str) -> None:
-        snapshots = self._snapshots(found, container_only)
-        index, description = await self._render_metadata(found, snapshots)
+    async def _pack(self, id: str, instance: Expanded, volume: Path, container_only: bool, compressor: str) -> None:
+        snapshots = self._snapshots(instance, container_only)
+        index, description = await self._render_metadata(instance, snapshots)
         texts = {archive.INDEX: index, archive.BACKUP_YAML: description}
-        names = [one.name for one in snapshots]
-        async with self._storage.snapshots.mounted(found.container.pool, found.name, names) as paths:
+        names = [snapshot.name for snapshot in snapshots]
+        async with self._storage.snapshots.mounted(instance.container.pool, instance.name, names) as paths:
             await archive.pack(self.path(id), volume, paths, texts, compressor, await self._signing_key())
 
     async def _pack_optimized(
@@ -117,18 +117,18 @@ class Backups:
         async with AsyncExitStack() as stack:
             async with self._node.locks.hold(container, "backup"):
                 readable(self._node, container)
-                found, live = expand(self._node.store.view(), container), self._runner.live(container)
-                snapshots = self._snapshots(found, container_only)
-                index, description = await self._render_metadata(found, snapshots, optimized=True)
-                pool, names = found.container.pool, [one.name for one in snapshots]
-                saving = self._storage.streams.saving(pool, found.name, names, freezer_for(live), description)
+                instance, live = expand(self._node.store.view(), container), self._runner.live(container)
+                snapshots = self._snapshots(instance, container_only)
+                index, description = await self._render_metadata(instance, snapshots, optimized=True)
+                pool, names = instance.container.pool, [snapshot.name for snapshot in snapshots]
+                saving = self._storage.streams.saving(pool, instance.name, names, freezer_for(live), description)
                 save = await stack.enter_async_context(saving)
             await trio.Path(stage / archive.SNAPSHOTS).mkdir(mode=0o700, parents=True)
             saved = await save(stage)
         texts = {archive.INDEX: index}
         if self._storage.driver(pool).capabilities.subvolumes:
             texts[archive.HEADER] = backup_format.write_header(saved)
-        targets = [archive.stream_path(one.snapshot, one.path) for one in saved]
+        targets = [archive.stream_path(snapshot.snapshot, snapshot.path) for snapshot in saved]
         await archive.pack_streams(self.path(id), stage, targets, texts, compressor, await self._signing_key())
 
     async def _signing_key(self) -> bytes:
@@ -137,16 +137,16 @@ class Backups:
             return key
         return await store.transact(signing.ensure_key, requestor=member, request="create backup signing key")
 
-    def _snapshots(self, found: Expanded, container_only: bool) -> list[Snapshot]:
+    def _snapshots(self, instance: Expanded, container_only: bool) -> list[Snapshot]:
         view = self._node.store.view()
-        return [] if container_only else [one for _, one in snapshot_db.list_snapshots(view, found.id)]
+        return [] if container_only else [snapshot for _, snapshot in snapshot_db.list_snapshots(view, instance.id)]
 
     async def _render_metadata(
-        self, found: Expanded, snapshots: list[Snapshot], *, optimized: bool = False
+        self, instance: Expanded, snapshots: list[Snapshot], *, optimized: bool = False
     ) -> tuple[bytes, bytes]:
         view = self._node.store.view()
-        pool, location = view.get_by_name(POOLS, found.container.pool)[1], name_of(view, self._node.member)
-        return await backup_format.write(view, found, snapshots, pool, location, optimized=optimized)
+        pool, location = view.get_by_name(POOLS, instance.container.pool)[1], name_of(view, self._node.member)
+        return await backup_format.write(view, instance, snapshots, pool, location, optimized=optimized)
 
     async def rename(self, container: str, id: str, new: str, requestor: str) -> None:
         """Rename a backup."""

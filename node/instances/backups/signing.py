@@ -12,8 +12,8 @@ from lxdnode.node.store.tables import Tx, View
 
 def get_key(view: View) -> bytes | None:
     """Return the backup signing key, or None if the cluster has never created a backup."""
-    found = view.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP)
-    return bytes.fromhex(found.value) if found else None
+    setting = view.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP)
+    return bytes.fromhex(setting.value) if setting else None
 
 
 def ensure_key(tx: Tx) -> bytes:

@@ -134,7 +134,7 @@ class Checkpoints:
             await self.delete(id)
             self.clear_intent(id)
             raise DriverError(f"migration pre-dump failed\n{error}") from None
-        return [one.written for one in rounds]
+        return [dump_round.written for dump_round in rounds]
 
     @asynccontextmanager
     async def checkpointed(
@@ -235,11 +235,11 @@ def _save_dump_log(state: Path, logs: Path) -> None:
 
 def _sync(directory: Path) -> None:
     """Flush all files and directories of a checkpoint to disk, so that it survives a power loss."""
-    for one in checkpoint.directories(directory):
-        with Root(one, ()) as state:
+    for path in checkpoint.directories(directory):
+        with Root(path, ()) as state:
             for name in state.list("/"):
                 if name != PARENT_DIRECTORY:
                     with open(state.open(name)[0], "rb") as file:
                         os.fsync(file.fileno())
-        sync_directory(one)
+        sync_directory(path)
     sync_directory(directory.parent)

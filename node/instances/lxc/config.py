@@ -18,7 +18,7 @@ from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, SYSCTL
 
 
 def build_lxc_config(
-    found: Expanded,
+    instance: Expanded,
     paths: ContainerPaths,
     rootfs: Path,
     *,
@@ -39,35 +39,35 @@ def build_lxc_config(
         DriverError: The configuration cannot be used on this host.
     """
     return Configuration(
-        name=found.name,
+        name=instance.name,
         rootfs=rootfs,
-        group=cgroup_name(found.name, found.id, member),
+        group=cgroup_name(instance.name, instance.id, member),
         lxc_log=paths.lxc_log,
         console=paths.console,
         stopped=paths.stopped,
         stage=paths.stage,
-        idmap=found.idmap,
+        idmap=instance.idmap,
         idmapped=idmapped,
-        readonly=is_true(root_disk(found.devices)[1].get("readonly")),
-        nesting=is_true(found.config.get("security.nesting")),
-        architecture=found.container.architecture,
-        seccomp=write_seccomp(found, paths.devices / "seccomp"),
-        apparmor=apparmor.label(found.name),
+        readonly=is_true(root_disk(instance.devices)[1].get("readonly")),
+        nesting=is_true(instance.config.get("security.nesting")),
+        architecture=instance.container.architecture,
+        seccomp=write_seccomp(instance, paths.devices / "seccomp"),
+        apparmor=apparmor.label(instance.name),
         own_policy=apparmor.has_stacking,
-        raw=found.config.get("raw.lxc", ""),
-        mount_hook=nvidia.find_hook() if wants_nvidia(found.config) else None,
-        environment=environment(found.config),
-        kernel_limits=keys_with_prefix(found.config, "limits.kernel."),
+        raw=instance.config.get("raw.lxc", ""),
+        mount_hook=nvidia.find_hook() if wants_nvidia(instance.config) else None,
+        environment=environment(instance.config),
+        kernel_limits=keys_with_prefix(instance.config, "limits.kernel."),
         # Skip host-wide sysctls that were preserved as unsupported keys.
-        sysctls=keys_with_prefix(CONTAINER_KEYS.known(found.config), SYSCTL),
+        sysctls=keys_with_prefix(CONTAINER_KEYS.known(instance.config), SYSCTL),
         limits=tuple(limits),
         parts=tuple(parts),
     )
 
 
-def write_seccomp(found: Expanded, file: Path) -> Path | None:
+def write_seccomp(instance: Expanded, file: Path) -> Path | None:
     """Write a container's seccomp policy and return the file, or None if it has no filter."""
-    policy = seccomp.policy(found.config, found.container.architecture)
+    policy = seccomp.policy(instance.config, instance.container.architecture)
     if not policy:
         return None
     file.write_text(policy)

@@ -62,19 +62,19 @@ class DeviceManager:
         self._runtime = runtime
         self._nursery = nursery
 
-    def prepare(self, found: Expanded) -> dict[str, AttachedDevice]:
+    def prepare(self, instance: Expanded) -> dict[str, AttachedDevice]:
         """Create the host-side resources for the devices of a container that is about to start.
 
         This call blocks and may raise DriverError.
         """
         attached: dict[str, AttachedDevice] = {}
-        for plug in self._device_requests(found, bool(found.idmap)):
-            attached[plug.name] = AttachedDevice(dict(plug.entry), _start(plug))
-        if not is_false(found.config.get("security.devlxd")):
-            attached[DEVLXD] = self._devlxd_device(found)
+        for context in self._device_requests(instance, bool(instance.idmap)):
+            attached[context.name] = AttachedDevice(dict(context.entry), _start(context))
+        if not is_false(instance.config.get("security.devlxd")):
+            attached[DEVLXD] = self._devlxd_device(instance)
         return attached
 
-    async def post_start(self, found: Expanded, live: ContainerHandle) -> None:
+    async def post_start(self, instance: Expanded, live: ContainerHandle) -> None:
         """Finish the device setup that LXC does not do at start, such as proxies and limits.
 
         As in LXD, a limit that cannot be set does not fail a start, although it fails an update.
@@ -83,7 +83,7 @@ class DeviceManager:
             DriverError: A proxy could not be started.
         """
         await live.hold_network_namespace()
-        for plug in self._device_requests(found, False):
+        for plug in self._device_requests(instance, False):
             if plug.name not in live.attached_devices:
                 continue  # It has just appeared on the host.
             parts = live.attached_devices[plug.name].parts
@@ -96,7 +96,9 @@ class DeviceManager:
                         await trio.to_thread.run_sync(hotplug.fix_checksum_offload, part, live.running.init)
                 await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
             except DriverError as error:
-                logger.warning("failed to set device limits", container=found.name, device=plug.name, error=str(error))
+                logger.warning(
+                    "failed to set device limits", container=instance.name, device=plug.name, error=str(error)
+                )
 
     async def reattach(self, live: ContainerHandle) -> None:
         """Resume supervising the devices of a container that a previous daemon process started."""
@@ -106,7 +108,7 @@ class DeviceManager:
                 if isinstance(part, Forward):
                     self._nursery.start_soon(self._supervise_proxy, live, name, part)
 
-    async def reconcile(self, found: Expanded, live: ContainerHandle) -> None:
+    async def reconcile(self, instance: Expanded, live: ContainerHandle) -> None:
         """Attach, detach and update devices so that a running container matches its configuration.
 
         Raises:
@@ -116,31 +118,31 @@ class DeviceManager:
         is_mapped = await run_blocking(
             live.running.init, has_map, pid
         )  # Avoid the threads that may be blocked on its mounts.
-        wanted = {plug.name: plug for plug in self._device_requests(found, is_mapped)}
+        wanted = {context.name: context for context in self._device_requests(instance, is_mapped)}
         try:
-            await self._detach_obsolete(found, live, {name: plug.entry for name, plug in wanted.items()})
-            for name, plug in wanted.items():
+            await self._detach_obsolete(instance, live, {name: context.entry for name, context in wanted.items()})
+            for name, context in wanted.items():
                 _check_not_ended(live)
                 if name not in live.attached_devices:
                     # Use the current ID map. An update may have changed the one for the next start.
                     with _as_device_error(name):
-                        idmap = await run_blocking(pid, idmap_of, live.running.init) if plug.path else ()
-                    async with self._shift_volumes(found.id, [plug.entry], idmap):
-                        await self._attach(found, live, plug)
-                elif dict(plug.entry) != live.attached_devices[name].entry:
-                    await self._update_in_place(live, plug)
-                elif DEVICE_TYPES[plug.entry["type"]].matches_many:
-                    await self._sync_matching_nodes(found, live, plug)
-            await self._reconcile_devlxd(found, live)
+                        idmap = await run_blocking(pid, idmap_of, live.running.init) if context.path else ()
+                    async with self._shift_volumes(instance.id, [context.entry], idmap):
+                        await self._attach(instance, live, context)
+                elif dict(context.entry) != live.attached_devices[name].entry:
+                    await self._update_in_place(live, context)
+                elif DEVICE_TYPES[context.entry["type"]].matches_many:
+                    await self._sync_matching_nodes(instance, live, context)
+            await self._reconcile_devlxd(instance, live)
         finally:
-            live.save_attached_devices(self._paths(found).attached_devices)
+            live.save_attached_devices(self._paths(instance).attached_devices)
 
-    async def detach_unconfigured(self, found: Expanded, live: ContainerHandle) -> None:
+    async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
         """After a failed update, detach the devices that are no longer configured, as far as possible."""
-        live.desired_devices = {name: entry for name, entry in live.desired_devices.items() if name in found.devices}
+        live.desired_devices = {name: entry for name, entry in live.desired_devices.items() if name in instance.devices}
         with suppress(DriverError):  # The failed update already reports an error.
-            await self._detach_obsolete(found, live, found.devices)
-        live.save_attached_devices(self._paths(found).attached_devices)
+            await self._detach_obsolete(instance, live, instance.devices)
+        live.save_attached_devices(self._paths(instance).attached_devices)
 
     async def post_stop(self, live: ContainerHandle) -> None:
         """Clean up the devices of a container that has exited.
@@ -149,14 +151,16 @@ class DeviceManager:
         lingers, and the next start needs the name.
         """
         namespace = "" if live.network is None else f"/proc/self/fd/{live.network}"
-        for nic in (part for one in live.attached_devices.values() for part in one.parts if isinstance(part, Nic)):
+        for nic in (
+            part for device in live.attached_devices.values() for part in device.parts if isinstance(part, Nic)
+        ):
             # A NIC that liblxc returned may have the same name as one still in the namespace.
             if nic.type == "phys" and not nic.token:
                 with suppress(DriverError):  # This is retried below, and a failure is logged there.
                     await trio.to_thread.run_sync(hotplug.restore, nic)
-        for one in live.attached_devices.values():
-            for part in (part for part in one.parts if isinstance(part, Nic)):
-                if namespace or (part.type == "veth" and "host_name" in one.entry):
+        for device in live.attached_devices.values():
+            for part in (part for part in device.parts if isinstance(part, Nic)):
+                if namespace or (part.type == "veth" and "host_name" in device.entry):
                     with _log_detach_failure(live.running.name):
                         await trio.to_thread.run_sync(hotplug.detach, part, namespace)
         live.release_network_namespace()
@@ -167,7 +171,9 @@ class DeviceManager:
         paths = ContainerPaths(self._directory, name)
         staging_mount.clear(paths.stage)
         attached = load_attached_devices(paths.attached_devices).values()
-        for entry, part in ((one.entry, part) for one in attached for part in one.parts if isinstance(part, Nic)):
+        for entry, part in (
+            (device.entry, part) for device in attached for part in device.parts if isinstance(part, Nic)
+        ):
             # Delete the veth before its filter: liblxc deletes only those it created. A configured name may have been
             # reused.
             if part.type == "veth" and not entry.get("host_name") and hotplug.exists(part.host_name):
@@ -184,47 +190,47 @@ class DeviceManager:
         Returns:
             The names of the containers whose start was interrupted.
         """
-        directory, begun = self._directory / "devices", set[str]()
+        directory, pending = self._directory / "devices", set[str]()
         for path in directory.iterdir() if directory.is_dir() else ():
             if path.name not in running:
                 paths = ContainerPaths(self._directory, path.name)
                 try:
                     if paths.starting.exists():
-                        begun.add(path.name)
+                        pending.add(path.name)
                     checkpoint.abort_restore(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
                     self.clean(path.name)
                 except Exception as error:  # One container must not prevent the daemon from starting.
                     logger.error("failed to clean up container devices", container=path.name, exc_info=error)
-        return begun
+        return pending
 
-    async def _attach(self, found: Expanded, live: ContainerHandle, plug: DeviceContext) -> None:
+    async def _attach(self, instance: Expanded, live: ContainerHandle, context: DeviceContext) -> None:
         done: list[Part] = []
-        self._save_pending(found, live, plug.name, AttachedDevice({}, done))
+        self._save_pending(instance, live, context.name, AttachedDevice({}, done))
         try:
-            with live.device_cgroup.attaching(plug.name, plug.entry):
-                parts = await trio.to_thread.run_sync(_start, plug)
+            with live.device_cgroup.attaching(context.name, context.entry):
+                parts = await trio.to_thread.run_sync(_start, context)
                 for part in parts:
-                    self._save_pending(found, live, plug.name, AttachedDevice({}, [*done, part]))
-                    await self._add(live, plug.name, part)
+                    self._save_pending(instance, live, context.name, AttachedDevice({}, [*done, part]))
+                    await self._add(live, context.name, part)
                     done.append(part)
-                await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
+                await DEVICE_TYPES[context.entry["type"]].set(context, parts, True)
         except DriverError:
-            live.attached_devices[plug.name] = AttachedDevice({}, done)
-            await self._remove_parts(found, live, plug.name)
+            live.attached_devices[context.name] = AttachedDevice({}, done)
+            await self._remove_parts(instance, live, context.name)
             raise
-        live.attached_devices[plug.name] = AttachedDevice(dict(plug.entry), parts)
-        live.devlxd_events.publish_device_event("added", plug.name, plug.entry)
+        live.attached_devices[context.name] = AttachedDevice(dict(context.entry), parts)
+        live.devlxd_events.publish_device_event("added", context.name, context.entry)
 
-    def _save_pending(self, found: Expanded, live: ContainerHandle, name: str, attached: AttachedDevice) -> None:
+    def _save_pending(self, instance: Expanded, live: ContainerHandle, name: str, attached: AttachedDevice) -> None:
         """Record a device's mounts, NICs and other resources on disk before they are attached.
 
         The next daemon process can then remove them after a crash.
         """
         _check_not_ended(live)
         live.attached_devices[name] = attached
-        live.save_attached_devices(self._paths(found).attached_devices)
+        live.save_attached_devices(self._paths(instance).attached_devices)
 
-    async def _detach_obsolete(self, found: Expanded, live: ContainerHandle, wanted: Mapping[str, Device]) -> None:
+    async def _detach_obsolete(self, instance: Expanded, live: ContainerHandle, wanted: Mapping[str, Device]) -> None:
         """Detach a running container's devices that were removed or cannot be updated in place.
 
         Container root can make a detach fail, so the first DriverError is raised only after all devices were tried.
@@ -233,18 +239,18 @@ class DeviceManager:
         for name, attached in list(live.attached_devices.items()):
             if name not in RESERVED and not attached.can_stay_attached(wanted.get(name, {})):
                 try:
-                    await self._detach(found, live, name)
+                    await self._detach(instance, live, name)
                 except DriverError as error:
                     failures.append(error)
         if failures:
             raise failures[0]
 
-    async def _detach(self, found: Expanded, live: ContainerHandle, name: str) -> None:
+    async def _detach(self, instance: Expanded, live: ContainerHandle, name: str) -> None:
         entry = live.attached_devices[name].entry
-        await self._remove_parts(found, live, name)
+        await self._remove_parts(instance, live, name)
         live.devlxd_events.publish_device_event("removed", name, entry)
 
-    async def _remove_parts(self, found: Expanded, live: ContainerHandle, name: str) -> None:
+    async def _remove_parts(self, instance: Expanded, live: ContainerHandle, name: str) -> None:
         """Remove a device's mounts, NICs, proxies and cgroup rules from a running container.
 
         A device without cgroup rules does not wait for liblxc, which other processes can block.
@@ -256,52 +262,52 @@ class DeviceManager:
             _check_not_ended(live)
             await self._remove(live, name, part)
         _check_not_ended(live)
-        await trio.to_thread.run_sync(cleanup.remove, self._paths(found).devices, name)
+        await trio.to_thread.run_sync(cleanup.remove, self._paths(instance).devices, name)
         del live.attached_devices[name]
         if has_rules:  # The device may still be configured, with its path now assigned to another device.
             await live.device_cgroup.sync(self._runtime)
 
-    async def _update_in_place(self, live: ContainerHandle, plug: DeviceContext) -> None:
+    async def _update_in_place(self, live: ContainerHandle, context: DeviceContext) -> None:
         """Update an attached device in place. On DriverError, the previous settings are restored."""
-        attached, kind = live.attached_devices[plug.name], DEVICE_TYPES[plug.entry["type"]]
+        attached, kind = live.attached_devices[context.name], DEVICE_TYPES[context.entry["type"]]
         try:
-            await kind.set(plug, attached.parts, False)
+            await kind.set(context, attached.parts, False)
         except DriverError:
-            await kind.set(replace(plug, entry=attached.entry), attached.parts, False)
+            await kind.set(replace(context, entry=attached.entry), attached.parts, False)
             raise
-        live.attached_devices[plug.name] = AttachedDevice(dict(plug.entry), attached.parts)
-        live.devlxd_events.publish_device_event("updated", plug.name, plug.entry)
+        live.attached_devices[context.name] = AttachedDevice(dict(context.entry), attached.parts)
+        live.devlxd_events.publish_device_event("updated", context.name, context.entry)
 
-    async def _sync_matching_nodes(self, found: Expanded, live: ContainerHandle, plug: DeviceContext) -> None:
+    async def _sync_matching_nodes(self, instance: Expanded, live: ContainerHandle, context: DeviceContext) -> None:
         """Attach host device nodes that newly match a device, and detach the nodes that have disappeared."""
-        attached, parts = live.attached_devices[plug.name], await trio.to_thread.run_sync(_start, plug)
+        attached, parts = live.attached_devices[context.name], await trio.to_thread.run_sync(_start, context)
         for part in [part for part in attached.parts if part not in parts]:
-            await self._remove(live, plug.name, part)
+            await self._remove(live, context.name, part)
             attached.parts.remove(part)
         await live.device_cgroup.sync(self._runtime)
         try:
-            with live.device_cgroup.attaching(plug.name, plug.entry):
+            with live.device_cgroup.attaching(context.name, context.entry):
                 for part in [part for part in parts if part not in attached.parts]:
-                    self._save_pending(found, live, plug.name, AttachedDevice({}, [*attached.parts, part]))
-                    await self._add(live, plug.name, part)
+                    self._save_pending(instance, live, context.name, AttachedDevice({}, [*attached.parts, part]))
+                    await self._add(live, context.name, part)
                     attached.parts.append(part)
         finally:
-            live.attached_devices[plug.name] = attached
+            live.attached_devices[context.name] = attached
 
-    async def _reconcile_devlxd(self, found: Expanded, live: ContainerHandle) -> None:
+    async def _reconcile_devlxd(self, instance: Expanded, live: ContainerHandle) -> None:
         """Mount or unmount /dev/lxd according to `security.devlxd`."""
-        wanted = not is_false(found.config.get("security.devlxd"))
+        wanted = not is_false(instance.config.get("security.devlxd"))
         if DEVLXD in live.attached_devices and not (wanted and live.attached_devices[DEVLXD].entry):
             await self._remove(live, DEVLXD, live.attached_devices[DEVLXD].parts[0])
             del live.attached_devices[DEVLXD]
         if wanted and DEVLXD not in live.attached_devices:
-            attached = self._devlxd_device(found)
-            self._save_pending(found, live, DEVLXD, AttachedDevice({}, attached.parts))
+            attached = self._devlxd_device(instance)
+            self._save_pending(instance, live, DEVLXD, AttachedDevice({}, attached.parts))
             await self._add(live, DEVLXD, attached.parts[0])
             live.attached_devices[DEVLXD] = attached
 
-    def _devlxd_device(self, found: Expanded) -> AttachedDevice:
-        directory = self._paths(found).devlxd
+    def _devlxd_device(self, instance: Expanded) -> AttachedDevice:
+        directory = self._paths(instance).devlxd
         directory.mkdir(mode=0o755, exist_ok=True)  # The devlxd socket is created in this directory.
         return AttachedDevice(
             {"type": "devlxd"}, [Mount(directory, DEVLXD, ("bind", "ro"), owns_target=True, locked=True)]
@@ -370,15 +376,15 @@ class DeviceManager:
                         )
             await trio.sleep(_PROXY_RESTART_DELAY)
 
-    def _device_requests(self, found: Expanded, is_mapped: bool) -> Iterator[DeviceContext]:
+    def _device_requests(self, instance: Expanded, is_mapped: bool) -> Iterator[DeviceContext]:
         """Yield the devices to attach, sorted by type, then by path for disks, then by name.
 
         Of several device nodes with the same path, only the first is used: stacked mounts could not be removed
         individually.
         """
-        paths, pools, nodes = self._paths(found), self._directory / POOLS, set[str]()
-        idmap = found.idmap if is_mapped else ()
-        for name, entry in sorted(found.effective_devices.items(), key=_order):
+        paths, pools, nodes = self._paths(instance), self._directory / POOLS, set[str]()
+        idmap = instance.idmap if is_mapped else ()
+        for name, entry in sorted(instance.effective_devices.items(), key=_order):
             if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_present(entry, pools):
                 continue
             if entry["type"] in ("unix-char", "unix-block"):
@@ -386,7 +392,7 @@ class DeviceManager:
                     continue
                 nodes.add(node)
             volume, shifted = self._volume(name, entry, is_mapped)
-            kept, nvidia = device_keys(found.status.volatile, name), is_true(found.config.get("nvidia.runtime"))
+            kept, nvidia = device_keys(instance.status.volatile, name), is_true(instance.config.get("nvidia.runtime"))
             yield DeviceContext(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools)
 
     def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
@@ -402,8 +408,8 @@ class DeviceManager:
             raise NotFound(f"Device '{name}' cannot be added: {error}") from None
         return path, is_mapped and volume.is_mapped and supports_idmapped_mount(path)
 
-    def _paths(self, found: Expanded) -> ContainerPaths:
-        return ContainerPaths(self._directory, found.name)
+    def _paths(self, instance: Expanded) -> ContainerPaths:
+        return ContainerPaths(self._directory, instance.name)
 
 
 def _check_not_ended(live: ContainerHandle) -> None:
@@ -434,9 +440,9 @@ def _as_device_error(name: str) -> Iterator[None]:
         raise DriverError(f"Device '{name}' cannot be added: {message}") from error
 
 
-def _start(plug: DeviceContext) -> list[Part]:
-    with _as_device_error(plug.name):
-        return DEVICE_TYPES[plug.entry["type"]].start(plug)
+def _start(context: DeviceContext) -> list[Part]:
+    with _as_device_error(context.name):
+        return DEVICE_TYPES[context.entry["type"]].start(context)
 
 
 def lxc_parts(attached: Mapping[str, AttachedDevice]) -> list[device_parts.Part]:
@@ -444,7 +450,7 @@ def lxc_parts(attached: Mapping[str, AttachedDevice]) -> list[device_parts.Part]
 
     Proxies are left out, because they are started afterwards.
     """
-    return [part for one in attached.values() for part in one.parts if not isinstance(part, Forward)]
+    return [part for device in attached.values() for part in device.parts if not isinstance(part, Forward)]
 
 
 def _order(device: tuple[str, Mapping[str, str]]) -> tuple[str, str, str]:

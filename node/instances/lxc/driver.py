@@ -66,10 +66,10 @@ class LxcDriver:
     async def builtin_devices(self) -> dict[str, AttachedDevice]:
         return await self._lxcfs.mounts_for_start()
 
-    async def start(self, found: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
-        paths = self._paths(found.name)
+    async def start(self, instance: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
+        paths = self._paths(instance.name)
         configuration = build_lxc_config(
-            found,
+            instance,
             paths,
             spec.rootfs,
             member=self._node.member,
@@ -80,7 +80,7 @@ class LxcDriver:
         )
         state = None
         if spec.stateful:
-            state = await self.checkpoints.prepare_restore(found.id, configuration.parts, undo, spec.held)
+            state = await self.checkpoints.prepare_restore(instance.id, configuration.parts, undo, spec.held)
         async with start_barrier.serve_start_barrier(configuration):
             try:
                 return await self._runtime.start(configuration, paths.configuration, state)
@@ -102,8 +102,8 @@ class LxcDriver:
         return self._with_start_marker(running) if running else None
 
     async def find_all(self) -> Mapping[str, RunningInstance]:
-        found = await self._runtime.reattach_all(lambda name: self._paths(name).stopped)
-        return {name: self._with_start_marker(running) for name, running in found.items()}
+        reattached = await self._runtime.reattach_all(lambda name: self._paths(name).stopped)
+        return {name: self._with_start_marker(running) for name, running in reattached.items()}
 
     async def remove_cgroups(self, id: str, name: str) -> None:
         names = cgroup_names(cgroup_name(name, id, self._node.member))

@@ -31,16 +31,16 @@ class LxcfsWatcher:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._thread = trio.CapacityLimiter(1)
-        self._found: AttachedDevice | None = None
+        self._current: AttachedDevice | None = None
         self._is_down = False
         self._failed: dict[str, tuple[float, float]] = {}
         """Time of the next retry and the current backoff, by container name."""
 
     async def mounts_for_start(self) -> dict[str, AttachedDevice]:
         """Return the lxcfs mounts for a starting container, in the format of its attached devices."""
-        if self._found:
+        if self._current:
             await self.check()  # liblxc would wait forever for a hung lxcfs.
-        return {LXCFS: self._found} if self._found else {}
+        return {LXCFS: self._current} if self._current else {}
 
     async def run(self, spawner: ForkServer, running: Mapping[str, ContainerHandle]) -> None:
         """Poll lxcfs and repair its mounts in running containers, until cancelled.
@@ -53,18 +53,18 @@ class LxcfsWatcher:
                 await self.check()
                 for live in running.values():
                     is_due = trio.current_time() >= self._failed.get(live.running.name, (0.0, 0.0))[0]
-                    if live.attached_devices.get(LXCFS) != self._found and is_due and not live.lock.locked():
+                    if live.attached_devices.get(LXCFS) != self._current and is_due and not live.lock.locked():
                         nursery.start_soon(self._remount, spawner, live)
 
     async def check(self) -> None:
         """Check whether lxcfs responds, and log when that changes."""
-        found = None
+        current = None
         with trio.move_on_after(_LXCFS_TIMEOUT):
-            found = await trio.to_thread.run_sync(_find_lxcfs, abandon_on_cancel=True, limiter=self._thread)
-        self._found = found
-        if self._is_down == (found is None):
+            current = await trio.to_thread.run_sync(_find_lxcfs, abandon_on_cancel=True, limiter=self._thread)
+        self._current = current
+        if self._is_down == (current is None):
             return
-        self._is_down = found is None
+        self._is_down = current is None
         if self._is_down:
             message = "lxcfs is not responding: containers see the host's memory and CPUs (run: service lxcfs restart)"
             logger.warning(message, directory=str(lxcfs.ROOT))
@@ -76,7 +76,7 @@ class LxcfsWatcher:
         async with live.lock:
             try:
                 if live.running.alive:
-                    await self._replace_mounts(spawner, live, live.attached_devices.get(LXCFS), self._found)
+                    await self._replace_mounts(spawner, live, live.attached_devices.get(LXCFS), self._current)
                 self._failed.pop(live.running.name, None)
             except (DriverError, OSError) as error:
                 if live.running.alive:

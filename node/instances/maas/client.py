@@ -22,10 +22,10 @@ _MAX_ERROR_LENGTH = 300
 class Client:
     """Client for the MAAS API at `url`, authenticated with an API key of the form CONSUMER:TOKEN:SECRET."""
 
-    def __init__(self, url: str, key: str, way: http_client.ConnectionOptions) -> None:
+    def __init__(self, url: str, key: str, options: http_client.ConnectionOptions) -> None:
         self._url = f"{url.rstrip('/')}/api/2.0/"
         self._key = key
-        self._way = way
+        self._connect_options = options
         self.has_written = False
         """Whether a request that may have modified MAAS was sent."""
 
@@ -56,7 +56,7 @@ class Client:
             try:
                 self.has_written |= method != "GET"
                 return await http_client.fetch(
-                    url, self._way, method=method, headers=headers, body=body, limit=_MAX_RESPONSE_SIZE
+                    url, self._connect_options, method=method, headers=headers, body=body, limit=_MAX_RESPONSE_SIZE
                 )
             except NodeError as error:
                 reason = str(error)

@@ -108,11 +108,11 @@ async def sync_device(maas: Client, machine: str, wanted: DeviceSpec, known: Dev
     elif (device.hostname.lower(), device.parent) != (wanted.name, parent.system_id):
         await maas.request(_Device, "PUT", f"devices/{device.system_id}/", **fields)
     path = f"nodes/{device.system_id}/interfaces/"
-    existing = {(one.mac_address or "").lower(): one for one in device.interface_set}
-    for gone in existing.keys() - {one.address for one in wanted.interfaces}:
-        await maas.request(type(None), "DELETE", f"{path}{existing[gone].id}/")
-    for one in wanted.interfaces:
-        await _sync_interface(maas, path, existing.get(one.address), one, subnets)
+    existing = {(interface.mac_address or "").lower(): interface for interface in device.interface_set}
+    for stale in existing.keys() - {interface.address for interface in wanted.interfaces}:
+        await maas.request(type(None), "DELETE", f"{path}{existing[stale].id}/")
+    for interface in wanted.interfaces:
+        await _sync_interface(maas, path, existing.get(interface.address), interface, subnets)
 
 
 async def check_not_registered(maas: Client, known: DeviceIdentifiers) -> None:
@@ -131,12 +131,12 @@ async def check_not_registered(maas: Client, known: DeviceIdentifiers) -> None:
 async def _find(maas: Client, known: DeviceIdentifiers) -> _Device | None:
     if not known.addresses:
         return None
-    found = await maas.request(list[_Device], "GET", "devices/", mac_address=sorted(known.addresses))
-    return next((one for one in found if one.hostname.lower() in known.names), None)
+    devices = await maas.request(list[_Device], "GET", "devices/", mac_address=sorted(known.addresses))
+    return next((stat_result for stat_result in devices if stat_result.hostname.lower() in known.names), None)
 
 
 async def _subnets(maas: Client, wanted: DeviceSpec) -> Mapping[str, _Subnet]:
-    subnets = {one.name: one for one in await maas.request(list[_Subnet], "GET", "subnets/")}
+    subnets = {subnet.name: subnet for subnet in await maas.request(list[_Subnet], "GET", "subnets/")}
     for interface in wanted.interfaces:
         for name in interface.subnets:
             if name not in subnets:
@@ -147,35 +147,35 @@ async def _subnets(maas: Client, wanted: DeviceSpec) -> Mapping[str, _Subnet]:
 
 
 async def _machine(maas: Client, name: str) -> _Machine:
-    found = await maas.request(list[_Machine], "GET", "machines/", hostname=name)
-    if not found:
+    machines = await maas.request(list[_Machine], "GET", "machines/", hostname=name)
+    if not machines:
         raise NodeError(f"MAAS has no machine '{name}'. Set maas.machine to this member's name in MAAS")
-    return found[0]
+    return machines[0]
 
 
 async def _sync_interface(
-    maas: Client, path: str, found: _Nic | None, wanted: Interface, subnets: Mapping[str, _Subnet]
+    maas: Client, path: str, existing: _Nic | None, wanted: Interface, subnets: Mapping[str, _Subnet]
 ) -> None:
     vlan = subnets[next(iter(wanted.subnets))].vlan.id
     fields: dict[str, Any] = {"name": wanted.name, "mac_address": wanted.address, "vlan": vlan}
     kept: Collection[str] = ()
-    if found is None:
-        found = await maas.request(_Nic, "POST", path, op="create_physical", **fields)
+    if existing is None:
+        existing = await maas.request(_Nic, "POST", path, op="create_physical", **fields)
     else:
-        kept = await _unlink(maas, f"{path}{found.id}/", found, wanted)
-        if (found.name, found.vlan and found.vlan.id) != (wanted.name, vlan):
-            await maas.request(_Nic, "PUT", f"{path}{found.id}/", **fields)
+        kept = await _unlink(maas, f"{path}{existing.id}/", existing, wanted)
+        if (existing.name, existing.vlan and existing.vlan.id) != (wanted.name, vlan):
+            await maas.request(_Nic, "PUT", f"{path}{existing.id}/", **fields)
     for name, address in wanted.subnets.items():
         if name not in kept:
             link: dict[str, Any] = {"mode": "STATIC", "subnet": subnets[name].id}
             link |= {"ip_address": address} if address else {}
-            await maas.request(_Nic, "POST", f"{path}{found.id}/", op="link_subnet", **link)
+            await maas.request(_Nic, "POST", f"{path}{existing.id}/", op="link_subnet", **link)
 
 
-async def _unlink(maas: Client, path: str, found: _Nic, wanted: Interface) -> set[str]:
+async def _unlink(maas: Client, path: str, existing: _Nic, wanted: Interface) -> set[str]:
     """Remove an interface's subnet links that differ from the desired ones, and return the remaining subnet names."""
     kept = set()
-    for link in found.links:
+    for link in existing.links:
         if link.subnet is None:
             continue  # A link-up entry without a subnet.
         if link.mode == "static" and _address_matches(wanted.subnets.get(link.subnet.name), link.ip_address):
@@ -185,9 +185,9 @@ async def _unlink(maas: Client, path: str, found: _Nic, wanted: Interface) -> se
     return kept
 
 
-def _address_matches(wanted: str | None, found: str | None) -> bool:
+def _address_matches(wanted: str | None, actual: str | None) -> bool:
     """Return whether a link has the desired IP address. "" matches any address, and None matches no address."""
     try:
-        return wanted == "" or ipaddress.ip_address(wanted or "") == ipaddress.ip_address(found or "")
+        return wanted == "" or ipaddress.ip_address(wanted or "") == ipaddress.ip_address(actual or "")
     except ValueError:
         return False

@@ -40,27 +40,27 @@ def _has_maas_nic(devices: Mapping[str, Mapping[str, str]]) -> bool:
     return any(device.get("type") == "nic" and _KEYS.keys() & device.keys() for device in devices.values())
 
 
-def device_spec(found: Expanded | None) -> DeviceSpec:
+def device_spec(instance: Expanded | None) -> DeviceSpec:
     """Return the desired MAAS device for a container.
 
     A NIC that comes from a profile has no MAC address, and is skipped, until the container's next start.
     """
     interfaces = []
-    for name, device in sorted(found.devices.items()) if found else ():
-        nic = volatile.device_keys(found.status.volatile, name) | device if found else {}
+    for name, device in sorted(instance.devices.items()) if instance else ():
+        nic = volatile.device_keys(instance.status.volatile, name) | device if instance else {}
         subnets = {nic[key]: nic.get(address, "").replace("none", "") for key, address in _KEYS.items() if nic.get(key)}
         if subnets and nic["type"] == "nic" and nic.get("hwaddr"):
             interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
-    return DeviceSpec(found.name.lower(), tuple(interfaces)) if found and interfaces else DeviceSpec()
+    return DeviceSpec(instance.name.lower(), tuple(interfaces)) if instance and interfaces else DeviceSpec()
 
 
-def device_identifiers(*found: Expanded | None) -> DeviceIdentifiers:
+def device_identifiers(*instance: Expanded | None) -> DeviceIdentifiers:
     """Return the names and MAC addresses under which MAAS may know any of the given versions of a container."""
-    there = [one for one in found if one]
-    keys = [(key, value) for one in there for key, value in one.status.volatile.items()]
-    own = [device.get("hwaddr", "") for one in there for device in one.devices.values()]
+    existing = [stat_result for stat_result in instance if stat_result]
+    keys = [(key, value) for volume in existing for key, value in volume.status.volatile.items()]
+    own = [device.get("hwaddr", "") for volume in existing for device in volume.devices.values()]
     addresses = {value.lower() for value in [*own, *(value for key, value in keys if key.endswith(".hwaddr"))] if value}
-    return DeviceIdentifiers(frozenset(one.name.lower() for one in there), frozenset(addresses))
+    return DeviceIdentifiers(frozenset(volume.name.lower() for volume in existing), frozenset(addresses))
 
 
 class Registration:
@@ -85,10 +85,10 @@ class Registration:
         Raises:
             NodeError: MAAS could not be updated.
         """
-        found = new or old
-        is_concerned = any(one and _has_maas_nic(one.devices) for one in (old, new))
+        instance = new or old
+        is_concerned = any(instance and _has_maas_nic(instance.devices) for instance in (old, new))
         maas = self._client() if is_concerned else None
-        if maas is None or found is None or device_spec(old) == device_spec(new):
+        if maas is None or instance is None or device_spec(old) == device_spec(new):
             yield
             return
         _check_hwaddrs(new)
@@ -96,12 +96,12 @@ class Registration:
         if old is None:
             await check_not_registered(maas, identifiers)
         try:
-            await self._sync(maas, found.id, device_spec(new), identifiers)
+            await self._sync(maas, instance.id, device_spec(new), identifiers)
             yield
         except BaseException:
             if maas.has_written:
                 with trio.CancelScope(shield=True):
-                    await self._revert(maas, found.id, device_spec(old), identifiers)
+                    await self._revert(maas, instance.id, device_spec(old), identifiers)
             raise
 
     async def _revert(self, maas: Client, id: str, before: DeviceSpec, identifiers: DeviceIdentifiers) -> None:
@@ -111,15 +111,15 @@ class Registration:
             logger.warning("failed to revert a partial MAAS update, will retry", container=id, error=str(error))
             self._enqueue(id, identifiers, _MIN_RETRY_DELAY)
 
-    def schedule_sync(self, *found: Expanded) -> None:
+    def schedule_sync(self, *instance: Expanded) -> None:
         """Schedule a background update of a container's MAAS device.
 
         Args:
             *found: The current or previous versions of the container, whose names and MAC addresses identify the
                 device.
         """
-        if any(_has_maas_nic(one.devices) for one in found) and self._client() is not None:
-            self._enqueue(found[0].id, device_identifiers(*found), 0)
+        if any(_has_maas_nic(stat_result.devices) for stat_result in instance) and self._client() is not None:
+            self._enqueue(instance[0].id, device_identifiers(*instance), 0)
 
     def _enqueue(self, id: str, identifiers: DeviceIdentifiers, pause: float) -> None:
         is_followed = id in self._pending
@@ -152,8 +152,10 @@ class Registration:
                 if not any(view.find(KIND, name) not in (None, id) for name in identifiers.names):
                     await sync_device(maas, self._machine, DeviceSpec(), identifiers)
             elif container.member == self._node.member:  # Otherwise its member has updated MAAS.
-                found = expand(view, id)
-                await sync_device(maas, self._machine, device_spec(found), identifiers | device_identifiers(found))
+                instance = expand(view, id)
+                await sync_device(
+                    maas, self._machine, device_spec(instance), identifiers | device_identifiers(instance)
+                )
 
     async def _sync(self, maas: Client, id: str, device: DeviceSpec, identifiers: DeviceIdentifiers) -> None:
         async with self._lock(id):

@@ -160,13 +160,13 @@ class Migrations:
             if not snapshot:
                 check_no_pending_shift(self._node.local_state, id)
             view = self._node.store.view()
-            leaving, header = None, self._header(view, id, snapshot, container_only)
+            departure, header = None, self._header(view, id, snapshot, container_only)
             if live_migration and header.criu is not None:  # It may have stopped in the meantime.
-                leaving, header = partial(self._live_cutover, view, id), replace(header, criu=LIVE)
+                departure, header = partial(self._live_cutover, view, id), replace(header, criu=LIVE)
             with self._containers.transfers.outgoing(id) as scope:
                 async with self._items(view, id, snapshot, container_only) as items:
-                    native = None if snapshot or leaving else self._optimized_transfer(view, id, container_only)
-                    await send(sockets, header, items, report, leaving, native)
+                    native = None if snapshot or departure else self._optimized_transfer(view, id, container_only)
+                    await send(sockets, header, items, report, departure, native)
             if scope.cancelled_caught:
                 await abort(sockets, _STOPPED)
                 raise NodeError(_STOPPED)
@@ -174,23 +174,25 @@ class Migrations:
     @asynccontextmanager
     async def _live_cutover(self, view: View, id: str) -> AsyncIterator[Path]:
         """Checkpoint a running container for a live migration, and yield the directory that holds the checkpoint."""
-        found, live = expand(view, id), self._containers.runner.live(id)
+        instance, live = expand(view, id), self._containers.runner.live(id)
         if live is None:
             raise NodeError("The container stopped during the migration")
-        directory = self._containers.runner.paths(found.name).devices / "leaving"
-        async with live_cutover(self._containers, found, live, directory / FINAL):
+        directory = self._containers.runner.paths(instance.name).devices / "leaving"
+        async with live_cutover(self._containers, instance, live, directory / FINAL):
             yield directory
         await self._containers.runner.reports.report(id, STOPPED, "instance-stopped")
 
     def _header(self, view: View, id: str, snapshot: str, container_only: bool) -> Header:
-        found = expand(view, id)
+        instance = expand(view, id)
         if snapshot:
-            found = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
+            instance = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
         runs = not snapshot and self._containers.runner.live(id) is not None
         return Header(
             criu=STATELESS if runs else None,
-            idmap=idmap.decode(found.status.volatile.get("volatile.last_state.idmap", "")),
-            snapshots=tuple(_snapshot_message(view, id, one) for one in _snapshots(view, id, snapshot, container_only)),
+            idmap=idmap.decode(instance.status.volatile.get("volatile.last_state.idmap", "")),
+            snapshots=tuple(
+                _snapshot_message(view, id, snapshot) for snapshot in _snapshots(view, id, snapshot, container_only)
+            ),
         )
 
     def _optimized_transfer(self, view: View, id: str, container_only: bool) -> BtrfsSource | None:
@@ -200,7 +202,7 @@ class Migrations:
         container = expand(view, id).container
         if not self._storage.streams.supports_migration(container.pool):
             return None
-        names = [one.name for one in _snapshots(view, id, "", container_only)]
+        names = [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         opened = partial(self._streams, container, names, freezer_for(self._containers.runner.live(id)))
         return BtrfsSource(opened, container.name, self._storage.driver(container.pool).config.get("rsync.bwlimit", ""))
 
@@ -210,8 +212,8 @@ class Migrations:
     ) -> AsyncIterator[list[tuple[Subvolume, AsyncGenerator[bytes, None]]]]:
         async with self._storage.streams.readonly_copies(
             container.pool, container.name, snapshots, fits, freeze
-        ) as found:
-            yield [(one, btrfs.send(path, base)) for one, path, base in found]
+        ) as copies:
+            yield [(item, btrfs.send(path, base)) for item, path, base in copies]
 
     @asynccontextmanager
     async def _items(
@@ -219,9 +221,9 @@ class Migrations:
     ) -> AsyncIterator[list[VolumeToSend]]:
         storage, container = self._storage, expand(view, id).container
         pool, name = container.pool, container.name
-        names = [snapshot] if snapshot else [one.name for one in _snapshots(view, id, "", container_only)]
+        names = [snapshot] if snapshot else [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         async with storage.snapshots.mounted(pool, name, names) as paths:
-            sent = [VolumeToSend(f"{name}/{one}", path) for one, path in paths.items()]
+            sent = [VolumeToSend(f"{name}/{item}", path) for item, path in paths.items()]
             if not snapshot:
                 freeze = freezer_for(self._containers.runner.live(id))
                 paused = partial(_freeze_with_timeout, freeze) if freeze else nullcontext
@@ -242,7 +244,9 @@ def with_local_pool(view: View, wanted: instance_db.ContainerSpec) -> instance_d
     Raises:
         Invalid: No suitable storage pool was found.
     """
-    profiles = [one for _, one in find_profiles_for_create(view, wanted.profiles or list(instance_db.DEFAULT_PROFILES))]
+    profiles = [
+        profile for _, profile in find_profiles_for_create(view, wanted.profiles or list(instance_db.DEFAULT_PROFILES))
+    ]
     own = next((name for name, device in wanted.devices.items() if is_root(device)), "")
     pools = sorted(pool.name for _, pool in view.all(POOLS))
     pool = wanted.devices[own].get("pool", "") if own else ""
@@ -259,16 +263,16 @@ def with_local_pool(view: View, wanted: instance_db.ContainerSpec) -> instance_d
 
 
 def _snapshots(view: View, id: str, snapshot: str, container_only: bool) -> list[Snapshot]:
-    return [] if snapshot or container_only else [one for _, one in snapshot_db.list_snapshots(view, id)]
+    return [] if snapshot or container_only else [snapshot for _, snapshot in snapshot_db.list_snapshots(view, id)]
 
 
 def _snapshot_message(view: View, id: str, snapshot: Snapshot) -> messages.Snapshot:
-    found = snapshot_db.as_container(view, id, snapshot)
+    instance = snapshot_db.as_container(view, id, snapshot)
     return messages.Snapshot(
         name=snapshot.name,
-        config=found.local,
-        devices=found.container.devices,
-        profiles=found.profiles,
+        config=instance.local,
+        devices=instance.container.devices,
+        profiles=instance.profiles,
         ephemeral=snapshot.ephemeral,
         architecture=number(snapshot.architecture),
         created_at=int(snapshot.created_at),

@@ -77,9 +77,9 @@ class ContainerSink:
         header = await self._sink.receive_header()
         await self._sink.send_header(native=self._storage.streams.supports_migration(pool))
         view = self._node.store.view()
-        for one in header.snapshots:
-            check_name(one.name)
-        return tuple(_snapshot_record(view, one, self._with_checkpoints) for one in header.snapshots)
+        for snapshot in header.snapshots:
+            check_name(snapshot.name)
+        return tuple(_snapshot_record(view, snapshot, self._with_checkpoints) for snapshot in header.snapshots)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
         """Receive the snapshot volumes, then the container's root volume."""
@@ -91,12 +91,16 @@ class ContainerSink:
     async def _fill(self, pool: str, name: str, size: str) -> None:
         sink, storage = self._sink, self._storage
         if sink.has_streams:
-            looks = {one.name: look for one in sink.header.snapshots if (look := self._checkpoint_validator(one))}
-            await storage.receive_from_server(pool, name, sink, looks, size)
+            validators = {
+                snapshot.name: validator
+                for snapshot in sink.header.snapshots
+                if (validator := self._checkpoint_validator(snapshot))
+            }
+            await storage.receive_from_server(pool, name, sink, validators, size)
             return
-        for one in sink.header.snapshots:
-            fill = partial(sink.receive_files, name=f"{name}/{one.name}")
-            await storage.snapshots.fill(pool, name, one.name, fill, size, self._checkpoint_validator(one))
+        for snapshot in sink.header.snapshots:
+            fill = partial(sink.receive_files, name=f"{name}/{snapshot.name}")
+            await storage.snapshots.fill(pool, name, snapshot.name, fill, size, self._checkpoint_validator(snapshot))
         await storage.fill_container(pool, name, partial(sink.receive_files, name=name), size)
         path = storage.container_path(pool, name)
         incoming = ContainerPaths(self._node.directory, name).devices / "coming"

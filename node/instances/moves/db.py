@@ -67,12 +67,12 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     Raises:
         NodeError: The move was aborted, or it is live and the container would get a different ID map.
     """
-    found = expand(tx, id)
-    container = found.container
+    instance = expand(tx, id)
+    container = instance.container
     _check_moving(container, operation)
-    kept = dict(found.status.volatile)
-    volatile.change_member(tx, id, container.member, host.member, host.range, found.config, kept)
-    before, after = (one.get("volatile.idmap.next", "[]") for one in (found.status.volatile, kept))
+    kept = dict(instance.status.volatile)
+    volatile.change_member(tx, id, container.member, host.member, host.range, instance.config, kept)
+    before, after = (volatile.get("volatile.idmap.next", "[]") for volatile in (instance.status.volatile, kept))
     if live and before != after:
         raise NodeError(_IDMAP_MISMATCH.format(container.name, before, after))
     name_reservations.release(tx, id)
@@ -96,14 +96,14 @@ def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool
     Raises:
         NodeError: The move was aborted.
     """
-    found = expand(tx, id)
-    container = found.container
+    instance = expand(tx, id)
+    container = instance.container
     _check_moving(container, operation)
     driver = tx.get_by_name(POOLS, pool)[1].driver
     moved = msgspec.structs.replace(
         container,
         pool=pool,
-        devices=snapshot_db.with_root_pool(container.devices, found.devices, pool),
+        devices=snapshot_db.with_root_pool(container.devices, instance.devices, pool),
         volume=known_volume_keys(driver, container.volume),
         phase="created",
         operation="",

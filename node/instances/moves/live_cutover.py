@@ -36,7 +36,7 @@ def check_not_frozen(live: ContainerHandle) -> None:
 @asynccontextmanager
 async def live_cutover(
     containers: Lifecycle,
-    found: Expanded,
+    instance: Expanded,
     live: ContainerHandle,
     directory: Path | None = None,
     predumps: Sequence[int] = (),
@@ -54,9 +54,9 @@ async def live_cutover(
     runner, is_written, has_left = containers.runner, False, False
     live.busy = True
     try:
-        written = runner.checkpoints.checkpointed(found.id, live, stop=True, predumps=predumps, directory=directory)
+        written = runner.checkpoints.checkpointed(instance.id, live, stop=True, predumps=predumps, directory=directory)
         with ExitStack() as stack:
-            stack.enter_context(containers.transfers.checkpointing(found.id))
+            stack.enter_context(containers.transfers.checkpointing(instance.id))
             async with written, live.running.while_frozen():
                 stack.close()
                 is_written = True
@@ -64,10 +64,12 @@ async def live_cutover(
                 has_left = True
     except DriverError as error:
         if not is_written:
-            raise checkpoint_failure(found.name, error) from None
+            raise checkpoint_failure(instance.name, error) from None
         if not has_left:
             raise
-        logger.warning("killing the source processes of a migrated container", container=found.name, error=str(error))
+        logger.warning(
+            "killing the source processes of a migrated container", container=instance.name, error=str(error)
+        )
         await live.running.kill()
     finally:
         live.busy = has_left
@@ -75,4 +77,4 @@ async def live_cutover(
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)
     await live.ended.wait()
-    runner.checkpoints.clear_intent(found.id)
+    runner.checkpoints.clear_intent(instance.id)

@@ -128,7 +128,7 @@ class Moves:
         point_of_no_return()
 
     async def _begin(self, id: str, handover: HandoverRequest, requestor: str) -> None:
-        container, backups = self._get(id), [one for one, _ in self._node.store.view().all(BACKUPS, id)]
+        container, backups = self._get(id), [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
         intent = MoveIntent("send", container.pool, container.name, self._root_volumes.snapshot_names(id), backups)
         self._node.local_state.put(MOVES, id, intent)
         await self._transact(
@@ -144,15 +144,15 @@ class Moves:
         peers, path = self._node.peers, f"/internal/containers/{id}/receive"
         request = partial(peers.request, target, "POST", path, handover)
         with self._containers.transfers.sender(id) as sender:
-            answer = await run_until(request, partial(peers.wait_offline, target))
-            if answer is None:
+            response = await run_until(request, partial(peers.wait_offline, target))
+            if response is None:
                 name = name_of(self._node.store.view(), target)
                 raise Unavailable(
                     f"Lost contact with target member {name}. Start it or fix its network connection, then "
                     "retry the move"
                 )
             try:
-                answer.metadata()
+                response.metadata()
             except NodeError as error:
                 if cause := await sender.failure():
                     raise NodeError(f"On the source member: {cause}\nOn the target member: {error}") from None
@@ -167,20 +167,20 @@ class Moves:
         is known.
         """
         check_not_frozen(live)
-        runner, found = self._containers.runner, expand(self._node.store.view(), id)
+        runner, instance = self._containers.runner, expand(self._node.store.view(), id)
         ahead, predumps = msgspec.structs.replace(handover, ahead=True), list[int]()
         try:
             await self._begin(id, handover, requestor)
             await self._precopy(id, target, ahead)
-            if await runner.checkpoints.can_predump(found.config):
+            if await runner.checkpoints.can_predump(instance.config):
                 try:
                     with self._containers.transfers.checkpointing(id):
-                        predumps = await runner.checkpoints.predump(id, live, found.config)
+                        predumps = await runner.checkpoints.predump(id, live, instance.config)
                 except DriverError as error:
-                    raise checkpoint_failure(found.name, error) from None
+                    raise checkpoint_failure(instance.name, error) from None
                 await self._precopy(id, target, ahead)
             point_of_no_return()
-            async with live_cutover(self._containers, found, live, predumps=predumps):
+            async with live_cutover(self._containers, instance, live, predumps=predumps):
                 try:
                     await self._request_receive(id, target, handover)
                 except NodeError:
@@ -221,10 +221,10 @@ class Moves:
         See `TransferSpec` for `move`, `last` and `nested`.
         """
         container = self._get_outgoing(id)
-        cargo = TransferSpec(
+        spec = TransferSpec(
             id, container.pool, container.name, self._root_volumes.snapshot_names(id), move, last, nested
         )
-        return self._report_failure(id, self._storage.streams.send(cargo))
+        return self._report_failure(id, self._storage.streams.send(spec))
 
     async def _report_failure(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
         """Yield the blocks of a stream, and report its failure to the move that it belongs to."""
@@ -254,8 +254,8 @@ class Moves:
             check_no_pending_shift(self._node.local_state, id)
             if self._containers.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
                 raise NodeError(move_db.RUNNING_ERROR)
-            found, snapshots = expand(self._node.store.view(), id), self._root_volumes.snapshot_names(id)
-            container, copied = found.container, [] if container_only else snapshots
+            instance, snapshots = expand(self._node.store.view(), id), self._root_volumes.snapshot_names(id)
+            container, copied = instance.container, [] if container_only else snapshots
             await self._check_no_orphans(pool, container.name, copied)
             self._node.local_state.put(
                 MOVES, id, MoveIntent("pool", container.pool, container.name, snapshots, target=pool)
@@ -263,7 +263,7 @@ class Moves:
             try:
                 await self._transact(requestor, lambda tx: move_db.begin(tx, id, container.name, operation))
                 with interruptible():
-                    await self._root_volumes.copy_to_pool(found, pool, copied)
+                    await self._root_volumes.copy_to_pool(instance, pool, copied)
                 point_of_no_return()
                 await self._transact(requestor, lambda tx: move_db.change_pool(tx, id, pool, operation, container_only))
             except Exception:  # After any failure, one of the two copies must be deleted.
@@ -325,21 +325,25 @@ class Moves:
 
     async def _receive(self, id: str, request: HandoverRequest) -> None:
         async with self._node.locks.hold(id, "move"), Rollback() as undo:
-            found = expand(self._node.store.view(), id)
-            if found.container.phase != "moving" or found.container.operation != request.operation:
-                raise NodeError(f"The move of container '{found.name}' was aborted")
+            instance = expand(self._node.store.view(), id)
+            if instance.container.phase != "moving" or instance.container.operation != request.operation:
+                raise NodeError(f"The move of container '{instance.name}' was aborted")
             undo.add("finalize the move", self._finalize_in_background, id)
-            await self._fetch_pass(found, request)
+            await self._fetch_pass(instance, request)
             if request.ahead:
                 self._finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
-            await self._commit_and_resume(found, request)
+            await self._commit_and_resume(instance, request)
         self._clear_intent(id)
-        self._containers.runner.maas.schedule_sync(found)
+        self._containers.runner.maas.schedule_sync(instance)
 
-    async def _fetch_pass(self, found: Expanded, request: HandoverRequest) -> None:
+    async def _fetch_pass(self, instance: Expanded, request: HandoverRequest) -> None:
         """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""
-        id, container, intent = found.id, found.container, self._node.local_state.get(MOVES, found.id, MoveIntent)
+        id, container, intent = (
+            instance.id,
+            instance.container,
+            self._node.local_state.get(MOVES, instance.id, MoveIntent),
+        )
         if intent is not None and intent.operation == request.operation:
             self._check_not_restarted(id, request)
             async with self._storage.mounted(container.pool, request.name) as volume:
@@ -355,13 +359,15 @@ class Moves:
             MOVES, id, MoveIntent("receive", pool, request.name, snapshots, operation=request.operation)
         )
         await self._fetch(id, request, pool, snapshots)
-        await self._root_volumes.set_quota(msgspec.structs.replace(container, name=request.name), root_size(found))
+        await self._root_volumes.set_quota(msgspec.structs.replace(container, name=request.name), root_size(instance))
         self._first_pass_received[id] = request.operation
 
-    async def _commit_and_resume(self, found: Expanded, request: HandoverRequest) -> None:
+    async def _commit_and_resume(self, instance: Expanded, request: HandoverRequest) -> None:
         """Commit the move of a container whose data has arrived, and resume its processes if the move is live."""
-        id, runner = found.id, self._containers.runner
-        await self._root_volumes.sync_to_disk(found.container.pool, request.name, self._root_volumes.snapshot_names(id))
+        id, runner = instance.id, self._containers.runner
+        await self._root_volumes.sync_to_disk(
+            instance.container.pool, request.name, self._root_volumes.snapshot_names(id)
+        )
         if request.live:
             await runner.start(id, event="", stateful=True, held=True)
         with trio.CancelScope(shield=True):
@@ -430,20 +436,20 @@ class Moves:
         )  # A live move needs further rsync passes.
         if has_streams and await self._fetch_streams(id, request, pool, snapshots, size):
             return
-        whole = partial(self._synchronize, id=id, request=request) if request.live else fill
-        await storage.fill_container(pool, request.name, whole, size, trust_checkpoint)
+        fill_volume = partial(self._synchronize, id=id, request=request) if request.live else fill
+        await storage.fill_container(pool, request.name, fill_volume, size, trust_checkpoint)
         for snapshot in snapshots:
-            one = partial(fill, snapshot=snapshot)
-            await storage.snapshots.fill(pool, request.name, snapshot, one, size, trust_checkpoint)
+            fill_snapshot = partial(fill, snapshot=snapshot)
+            await storage.snapshots.fill(pool, request.name, snapshot, fill_snapshot, size, trust_checkpoint)
 
     async def _fetch_streams(
         self, id: str, request: HandoverRequest, pool: str, snapshots: list[str], size: str
     ) -> bool:
         """Fetch a container as optimized send streams. Return False if the source's version does not support them."""
-        cargo = TransferSpec(id, pool, request.name, snapshots)
+        spec = TransferSpec(id, pool, request.name, snapshots)
         if last := self._storage.streams.move_cache.last_move(pool, id):
             try:
-                return await self._fetch_since(last, request.member, cargo, size)
+                return await self._fetch_since(last, request.member, spec, size)
             # The failure discarded the cached parent, which may have filled the pool or been damaged.
             except DriverError as error:
                 logger.warning(
@@ -451,17 +457,17 @@ class Moves:
                     container=request.name,
                     error=str(error),
                 )
-        return await self._fetch_since("", request.member, cargo, size)
+        return await self._fetch_since("", request.member, spec, size)
 
-    async def _fetch_since(self, last: str, member: int, cargo: TransferSpec, size: str) -> bool:
-        cargo = replace(cargo, move=uuid.uuid4().hex, last=last)
-        url = f"/internal/containers/{cargo.id}/volumes?move={cargo.move}&last={last}&nested=1"
+    async def _fetch_since(self, last: str, member: int, spec: TransferSpec, size: str) -> bool:
+        spec = replace(spec, move=uuid.uuid4().hex, last=last)
+        url = f"/internal/containers/{spec.id}/volumes?move={spec.move}&last={last}&nested=1"
         async with self._node.peers.exchange(member, "GET", url) as exchange:
             if exchange.status == 404:
                 return False
             if exchange.status != 200:
                 raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
-            await self._storage.receive_from_member(cargo, exchange.chunks(), size)
+            await self._storage.receive_from_member(spec, exchange.chunks(), size)
         return True
 
     # Finalization and rollback, by the outcome in the database
@@ -545,8 +551,8 @@ class Moves:
         """Stop a moved container and delete its local data, unless another local container has taken its name."""
         if not self._is_name_reused(id, intent.name):
             await self._containers.runner.kill_by_name(intent.name)
-            made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
-            await self._root_volumes.release(made, intent.snapshots)
+            created = Container(name=intent.name, member=self._node.member, pool=intent.pool)
+            await self._root_volumes.release(created, intent.snapshots)
         remove_backups(self._node.directory, intent.backups)
 
     def _is_name_reused(self, id: str, name: str) -> bool:
@@ -573,8 +579,10 @@ class Moves:
 
     async def _roll_back(self, id: str, owner: int | None = None) -> bool:
         """Roll a move back to `owner`, by default this member, and return whether that member has the container."""
-        me = self._node.member
-        return await self._transact(f"member:{me}", lambda tx: move_db.roll_back(tx, id, owner or me))
+        local_member = self._node.member
+        return await self._transact(
+            f"member:{local_member}", lambda tx: move_db.roll_back(tx, id, owner or local_member)
+        )
 
     async def _finalize_or_defer(self, id: str) -> bool:
         """Clean up after a container move, or defer the cleanup if the move's outcome is not known yet.

@@ -60,76 +60,76 @@ class AddressGuard:
         Args:
             in_use: The container is running with its addresses, so it keeps them while they are in the DHCP range.
         """
-        found = expand(self._node.store.view(), id)
-        names = {nic.parent for nic, _keys in allocations.nics_needing_addresses(found)}
+        instance = expand(self._node.store.view(), id)
+        names = {nic.parent for nic, _keys in allocations.nics_needing_addresses(instance)}
         if not names:
-            return found
+            return instance
         servers = {name: server for name in names if (server := await self._networks.dhcp_server(name))}
         allocate = partial(allocations.allocate, id=id, servers=servers, in_use=in_use)
         allocate(tx := Tx(self._node.log.state))
         if not tx.is_empty:
-            await self._reports.transact(f"allocate addresses for container {found.name}", allocate)
+            await self._reports.transact(f"allocate addresses for container {instance.name}", allocate)
         return expand(self._node.store.view(), id)
 
-    def check_start(self, found: Expanded) -> None:
+    def check_start(self, instance: Expanded) -> None:
         """Raise NodeError or DriverError if a container could not start with its addresses now."""
-        validation.check_start(self._node.store.view(), found)
-        self._check(found, _addresses(used_by.nics_of(found)))
+        validation.check_start(self._node.store.view(), instance)
+        self._check(instance, _addresses(used_by.nics_of(instance)))
 
     @asynccontextmanager
-    async def starting(self, found: Expanded) -> AsyncIterator[None]:
+    async def starting(self, instance: Expanded) -> AsyncIterator[None]:
         """Reserve a container's addresses while it starts."""
-        validation.check_start(self._node.store.view(), found)
-        for reason in validation.unserved_addresses(self._node.store.view(), found):
-            logger.warning("static address has no effect", container=found.name, reason=reason)
-        wanted = _addresses(used_by.nics_of(found))
-        with self._reserve(found, wanted):
-            conflicts = dict(self._remote_conflicts(found, wanted))
-            if not conflicts or instance_db.is_running(self._node.store.view(), found.id):
+        validation.check_start(self._node.store.view(), instance)
+        for reason in validation.unserved_addresses(self._node.store.view(), instance):
+            logger.warning("static address has no effect", container=instance.name, reason=reason)
+        wanted = _addresses(used_by.nics_of(instance))
+        with self._reserve(instance, wanted):
+            conflicts = dict(self._remote_conflicts(instance, wanted))
+            if not conflicts or instance_db.is_running(self._node.store.view(), instance.id):
                 yield
                 return
             try:
-                announce = partial(_announce_start, id=found.id, wanted=wanted, conflicts=conflicts)
-                await self._reports.transact(f"reserve the addresses of container {found.name}", announce)
+                announce = partial(_announce_start, id=instance.id, wanted=wanted, conflicts=conflicts)
+                await self._reports.transact(f"reserve the addresses of container {instance.name}", announce)
                 yield
             except Exception:
-                await self._reports.report_exited(found.id)
+                await self._reports.report_exited(instance.id)
                 raise
 
     @contextmanager
-    def changing(self, found: Expanded, live: ContainerHandle) -> Iterator[None]:
+    def changing(self, instance: Expanded, live: ContainerHandle) -> Iterator[None]:
         """Reserve the addresses that a running container gains while its devices change."""
         present = _addresses(_attached_nics(live))
-        wanted = _addresses(used_by.nics_of(found))
-        with self._reserve(found, {address: nic for address, nic in wanted.items() if address not in present}):
+        wanted = _addresses(used_by.nics_of(instance))
+        with self._reserve(instance, {address: nic for address, nic in wanted.items() if address not in present}):
             yield
 
     @contextmanager
-    def _reserve(self, found: Expanded, wanted: Addresses) -> Iterator[None]:
+    def _reserve(self, instance: Expanded, wanted: Addresses) -> Iterator[None]:
         # No await between the check and the reservation, so only one of two concurrent starts passes.
-        self._check(found, wanted)
-        self._reserved.append(reservation := (found.id, wanted))
+        self._check(instance, wanted)
+        self._reserved.append(reservation := (instance.id, wanted))
         try:
             yield
         finally:
             self._reserved.remove(reservation)
 
-    def _check(self, found: Expanded, wanted: Addresses) -> None:
+    def _check(self, instance: Expanded, wanted: Addresses) -> None:
         if not wanted:
             return
         for id, addresses in self._holders():
-            if id != found.id:
+            if id != instance.id:
                 _check_no_overlap(wanted, addresses)
-        for id, addresses in self._remote_conflicts(found, wanted):
+        for id, addresses in self._remote_conflicts(instance, wanted):
             if instance_db.is_running(self._node.store.view(), id):
                 _check_no_overlap(wanted, addresses)
 
-    def _remote_conflicts(self, found: Expanded, wanted: Addresses) -> Iterator[tuple[str, Addresses]]:
+    def _remote_conflicts(self, instance: Expanded, wanted: Addresses) -> Iterator[tuple[str, Addresses]]:
         """Yield other members' containers that have an address in `wanted` on a network spanning members."""
         view = self._node.store.view()
         shared = {address for address in wanted if _spans_members(view, address[0])}
         for id, container in view.all(CONTAINERS) if shared else ():
-            if container.member != self._node.member and id != found.id:
+            if container.member != self._node.member and id != instance.id:
                 addresses = _addresses(used_by.nics_of(expand(view, id)))
                 if overlap := {address: nic for address, nic in addresses.items() if address in shared}:
                     yield id, overlap
@@ -141,8 +141,8 @@ def _announce_start(tx: Tx, id: str, wanted: Addresses, conflicts: Mapping[str, 
     If two members try this at once, one gets a transaction conflict and then sees the other's container running. A
     separate claim was rejected because it would need its own cleanup after a crash.
     """
-    for rival, addresses in conflicts.items():
-        if instance_db.is_running(tx, rival):
+    for other_instance, addresses in conflicts.items():
+        if instance_db.is_running(tx, other_instance):
             _check_no_overlap(wanted, addresses)
     tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, state=RUNNING))
 

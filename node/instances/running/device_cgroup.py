@@ -40,7 +40,7 @@ class DeviceCgroup:
     def __init__(self, running: RunningInstance, attached: Mapping[str, AttachedDevice]) -> None:
         self._running = running
         self._attached = attached
-        self._devices: Devices = {name: one.entry for name, one in attached.items() if one.entry}
+        self._devices: Devices = {name: device.entry for name, device in attached.items() if device.entry}
         self._attaching: dict[str, AttachedDevice] = {}
         self._granted = {part.rule for _, part in self._rules()}
         self._unconfirmed: set[str] = set()
@@ -119,7 +119,9 @@ class DeviceCgroup:
                 (self._granted.add if rule in wanted else self._granted.discard)(rule)
 
     def _rules(self) -> Iterator[tuple[str, Access]]:
-        return ((name, part) for name, one in self._attached.items() for part in one.parts if isinstance(part, Access))
+        return (
+            (name, part) for name, device in self._attached.items() for part in device.parts if isinstance(part, Access)
+        )
 
     def _desired_rules(self) -> set[str]:
         return {part.rule for name, part in self._rules() if self._is_wanted(name) and not unix.is_source_gone(part)}

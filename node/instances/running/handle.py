@@ -86,8 +86,8 @@ class ContainerPaths:
 
     def remove_runtime_state(self) -> None:
         """Remove the runtime state files of a stopped container, including partly written ones."""
-        for note in (self.attached_devices, self.applied, self.starting, *self.devices.glob("*.new")):
-            note.unlink(missing_ok=True)
+        for state_file in (self.attached_devices, self.applied, self.starting, *self.devices.glob("*.new")):
+            state_file.unlink(missing_ok=True)
 
     def remove(self) -> None:
         """Remove the container's device directory. Its logs stay until they expire or the name is reused."""
@@ -115,8 +115,10 @@ def listen(directory: Path) -> socket.socket:
     """
     directory.mkdir(mode=0o755, exist_ok=True)
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    folder = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-    path = Path(f"/proc/self/fd/{folder}/sock")  # The full path may exceed the 107-byte limit of a socket address.
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    path = Path(
+        f"/proc/self/fd/{directory_fd}/sock"
+    )  # The full path may exceed the 107-byte limit of a socket address.
     try:
         path.unlink(missing_ok=True)
         listening.bind(str(path))
@@ -127,7 +129,7 @@ def listen(directory: Path) -> socket.socket:
         listening.close()
         raise
     finally:
-        os.close(folder)
+        os.close(directory_fd)
     return listening
 
 
@@ -196,15 +198,15 @@ class ContainerHandle:
     def __init__(
         self,
         running: RunningInstance,
-        found: Expanded,
+        instance: Expanded,
         attached: dict[str, AttachedDevice],
         listening: socket.socket | None,
     ) -> None:
         self.running = running
         self.devlxd_socket = listening
         self.devlxd_scope = trio.CancelScope()
-        self.applied: Mapping[str, str] = found.config
-        self.desired_devices: Devices = found.devices
+        self.applied: Mapping[str, str] = instance.config
+        self.desired_devices: Devices = instance.devices
         self.attached_devices = attached
         self.device_cgroup = DeviceCgroup(running, attached)
         self.network: int | None = None
@@ -248,7 +250,7 @@ class ContainerHandle:
     @property
     def bridged(self) -> list[Nic]:
         """The container's veth NICs that are connected to a host bridge, excluding those still being attached."""
-        parts = [part for one in self.attached_devices.values() if one.entry for part in one.parts]
+        parts = [part for device in self.attached_devices.values() if device.entry for part in device.parts]
         return [part for part in parts if isinstance(part, Nic) and part.type == "veth" and part.link]
 
     async def hold_network_namespace(self) -> None:
@@ -257,12 +259,12 @@ class ContainerHandle:
         When the namespace is destroyed, the NIC would be lost or return to the host under its name inside the
         container.
         """
-        init, parts = self.running.init, (part for one in self.attached_devices.values() for part in one.parts)
+        init, parts = self.running.init, (part for device in self.attached_devices.values() for part in device.parts)
         has_physical_nic = any(isinstance(part, Nic) and part.type == "phys" for part in parts)
         if has_physical_nic and self.network is None and not self.running.is_hook:
-            look = partial(open_namespace, init, "net")
+            open_netns = partial(open_namespace, init, "net")
             with suppress(OSError, DriverError):  # Init is exiting, or container root is blocking access.
-                self.network = await open_files(init, look, lambda one: [one])
+                self.network = await open_files(init, open_netns, lambda device: [device])
             if not init.alive:  # Its exit may already have been handled.
                 self.release_network_namespace()
 

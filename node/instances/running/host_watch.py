@@ -57,6 +57,6 @@ def _watched_paths(live: ContainerHandle, pools: Path) -> set[Path]:
     paths = {
         path for entry in live.desired_devices.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)
     }
-    parts = (part for one in live.attached_devices.values() for part in one.parts)
+    parts = (part for device in live.attached_devices.values() for part in device.parts)
     paths |= {Path(part.source) for part in parts if isinstance(part, Access) and part.source}
     return paths | {Path(os.path.realpath(path)) for path in paths}

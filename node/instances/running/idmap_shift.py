@@ -125,7 +125,7 @@ class RootfsShifter:
         self._shifts = Shifter(node, SHIFTS, instance_db.set_disk_idmap)
         self.clear_intent = self._shifts.clear_intent
 
-    async def prepare(self, found: Expanded, rootfs: Path) -> tuple[bool, str]:
+    async def prepare(self, instance: Expanded, rootfs: Path) -> tuple[bool, str]:
         """Prepare the file ownership of a rootfs for a start.
 
         An unshifted rootfs stays unshifted if the kernel supports ID-mapped mounts for it. Otherwise the files are
@@ -134,13 +134,13 @@ class RootfsShifter:
         Returns:
             Whether to use an ID-mapped mount, and the encoded on-disk ID map.
         """
-        old = await self._shifts.current_idmap(found.id, rootfs, _rootfs_idmap(found))
-        new = found.idmap
+        old = await self._shifts.current_idmap(instance.id, rootfs, _rootfs_idmap(instance))
+        new = instance.idmap
         if not old and (not new or await trio.to_thread.run_sync(supports_idmapped_mount, rootfs)):
             return bool(new), encode(())
         if old != new:
             await self._shifts.shift(
-                found.id, rootfs, lambda: _rootfs_idmap(expand(self._node.store.view(), found.id)), new
+                instance.id, rootfs, lambda: _rootfs_idmap(expand(self._node.store.view(), instance.id)), new
             )
         return False, encode(new)
 
@@ -149,15 +149,15 @@ class RootfsShifter:
         for id in self._shifts.unfinished_ids():
             with log_recovery_errors(container=id):
                 try:
-                    found = expand(self._node.store.view(), id)
-                    rootfs = self._storage.root(found.container.pool, found.name)
-                    await self._shifts.current_idmap(id, rootfs, _rootfs_idmap(found))
+                    instance = expand(self._node.store.view(), id)
+                    rootfs = self._storage.root(instance.container.pool, instance.name)
+                    await self._shifts.current_idmap(id, rootfs, _rootfs_idmap(instance))
                 except NotFound:
                     self.clear_intent(id)
 
 
-def _rootfs_idmap(found: Expanded) -> IdMap:
-    return decode(found.status.volatile.get("volatile.last_state.idmap", ""))
+def _rootfs_idmap(instance: Expanded) -> IdMap:
+    return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
 
 
 class VolumeShifter:
@@ -210,9 +210,11 @@ class VolumeShifter:
     def _containers_using(self, id: str) -> dict[str, str]:
         """Return the names, by ID, of the running or starting containers that use a volume."""
         view = self._node.store.view()
-        starting = {one: view.get(CONTAINERS, one) for one, volume in self._starting if volume == id}
-        running = {one: name for one, name, disks in self._users() if id in self._volumes(disks)}
-        return {one: record.name for one, record in starting.items() if record} | running
+        starting = {
+            instance_id: view.get(CONTAINERS, instance_id) for instance_id, volume in self._starting if volume == id
+        }
+        running = {instance_id: name for instance_id, name, disks in self._users() if id in self._volumes(disks)}
+        return {instance_id: record.name for instance_id, record in starting.items() if record} | running
 
     def _volumes(self, disks: Iterable[Mapping[str, str]]) -> set[str]:
         """Return the IDs of this member's custom volumes that the given disk devices refer to."""

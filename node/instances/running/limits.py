@@ -45,7 +45,10 @@ class CgroupLimits:
         wanted = [*settings(config, self._layout), *limits.disk_rates(self._layout, rates)]
         chosen = limits.cpus(cpus) if cpus else []
         # Always set the process limit: the kernel's default is unlimited, and ours is not.
-        return [*chosen, *(one for one in wanted if one not in defaults or one.controller == "pids")]
+        return [
+            *chosen,
+            *(controller for controller in wanted if controller not in defaults or controller.controller == "pids"),
+        ]
 
     def apply(self, live: ContainerHandle, config: Mapping[str, str], devices: Devices, rootfs: Path) -> None:
         """Apply a new configuration's limits to a running container. On DriverError, the old limits are restored."""
@@ -71,13 +74,15 @@ class CgroupLimits:
         """
         groups, rates = live.running.groups, self._rates(live.desired_devices, rootfs)
         wanted = [*settings(live.applied, self._layout), *limits.disk_rates(self._layout, rates)]
-        groups.write(one for one in wanted if groups.read(one.controller, one.file) is not None)
+        groups.write(
+            controller for controller in wanted if groups.read(controller.controller, controller.file) is not None
+        )
 
     def _rates(self, devices: Devices, rootfs: Path) -> dict[str, list[Rates]]:
         """Return the I/O rate limits of a container's disk devices, grouped by host block device."""
-        found: dict[str, list[Rates]] = {}
+        by_device: dict[str, list[Rates]] = {}
         for entry in _disks(devices).values():
-            rates = parse_rates(*(entry.get(f"limits.{way}", "") for way in ("read", "write", "max")))
+            rates = parse_rates(*(entry.get(f"limits.{direction}", "") for direction in ("read", "write", "max")))
             if rates == Rates():
                 continue
             if is_root(entry):
@@ -87,8 +92,8 @@ class CgroupLimits:
             else:
                 source = source_path.volume_of(Path(entry["source"]), self._pools)
             if source.exists():
-                found.setdefault(mountinfo.disk_of(source), []).append(rates)
-        return found
+                by_device.setdefault(mountinfo.disk_of(source), []).append(rates)
+        return by_device
 
     def balance(self, starting: Mapping[str, str]) -> dict[str, str]:
         """Compute the cpuset of every container, by ID. Return {} if no container has or needs a restriction.
@@ -116,8 +121,8 @@ class CgroupLimits:
         self.write_cpus(self.balance({}))
 
     def _is_confined(self, live: ContainerHandle, available: Collection[int]) -> bool:
-        found = live.running.groups.read("cpuset", "cpuset.cpus")
-        return found is not None and found != "" and limits.parse_cpus(found) != available
+        cpuset = live.running.groups.read("cpuset", "cpuset.cpus")
+        return cpuset is not None and cpuset != "" and limits.parse_cpus(cpuset) != available
 
     def write_cpus(self, chosen: Mapping[str, str]) -> None:
         """Write the cpusets of running containers. Failures are only logged, since a container may be exiting."""

@@ -17,8 +17,8 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
         NodeError: The ID map or `raw.lxc` is invalid.
         DriverError: The AppArmor profile is invalid.
     """
-    found = expand(node.store.view(), id)
+    instance = expand(node.store.view(), id)
     instance_db.fill_volatile(Tx(node.log.state), id, runner.host)  # Dry run, for validation only.
-    if found.config.get("raw.apparmor") and runner.live(id) is None:
-        await runner.apparmor.check(start_settings.confinement(found.name, found.config))
-    await runner.driver.validate(found.config)
+    if instance.config.get("raw.apparmor") and runner.live(id) is None:
+        await runner.apparmor.check(start_settings.confinement(instance.name, instance.config))
+    await runner.driver.validate(instance.config)

@@ -78,15 +78,15 @@ class Reattacher:
                     error=str(error),
                 )
 
-    async def sync_state(self, found: Expanded, running: RunningInstance) -> None:
+    async def sync_state(self, instance: Expanded, running: RunningInstance) -> None:
         """Unfreeze a reattached container unless it is meant to be frozen, and record its actual state."""
-        id = found.id
+        id = instance.id
         known = self._reports.pending_report(id)
-        if running.frozen and (known.state if known else found.status.state) != FROZEN:
-            if found.container.phase == "moving":
+        if running.frozen and (known.state if known else instance.status.state) != FROZEN:
+            if instance.container.phase == "moving":
                 return  # It may be running elsewhere by now. Finalizing the move resumes or kills it.
             await running.freeze(False)  # It was frozen for a copy that was interrupted.
-        if found.status.state != self._containers.state(id):
+        if instance.status.state != self._containers.state(id):
             await self._reports.report(id, self._containers.state(id))
 
     async def clear_stopped(self, view: View, interrupted_starts: set[str]) -> None:
@@ -96,12 +96,12 @@ class Reattacher:
             interrupted_starts: Names of the containers whose start the previous daemon process did not finish. They are
                 cleaned up too.
         """
-        gone = self._recorded_but_not_running(view)
+        stopped = self._recorded_but_not_running(view)
         failed = {id: name for name in interrupted_starts if (id := view.find(KIND, name))}
         async with trio.open_nursery() as nursery:  # Finish before any of them is started again.
-            for id, name in (gone | failed).items():
+            for id, name in (stopped | failed).items():
                 nursery.start_soon(self._clear, id, name)
-        self._reports.resume(gone)
+        self._reports.resume(stopped)
 
     async def report_stopped(self) -> None:
         """Clean up and mark as stopped the containers that are recorded as running but are not.

@@ -106,10 +106,10 @@ class LiveUpdateQueue:
         try:
             await self._apply(id)
         except Exception as error:  # Even an internal error must not stop the updates of other containers.
-            update.failure, found = error, first_exception(error)
-            trace = error if is_internal_error(found) else None
+            update.failure, cause = error, first_exception(error)
+            trace = error if is_internal_error(cause) else None
             logger.warning(
-                "failed to update running container", container=id, error=error_message(found), exc_info=trace
+                "failed to update running container", container=id, error=error_message(cause), exc_info=trace
             )
         update.done.set()
 
@@ -232,17 +232,17 @@ class Runner:
         self.paths(old).rename(self.paths(new))
         self.apparmor.remove(old)
 
-    def rootfs(self, found: Expanded) -> Path:
+    def rootfs(self, instance: Expanded) -> Path:
         """Return the path of a container's rootfs.
 
         Raises:
             DriverError: The rootfs is not a real directory.
         """
-        return self._storage.root(found.container.pool, found.name)
+        return self._storage.root(instance.container.pool, instance.name)
 
-    async def disk_usage(self, found: Expanded) -> int | None:
+    async def disk_usage(self, instance: Expanded) -> int | None:
         """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
-        return await self._storage.usage(found.container)
+        return await self._storage.usage(instance.container)
 
     async def start(
         self, id: str, event: str = "instance-started", *, stateful: bool = False, held: bool = False
@@ -258,24 +258,24 @@ class Runner:
         """
         unsupported_keys.check_start(expand(self._node.store.view(), id))
         await self._fill_volatile(id)
-        found = await self.addresses.allocate(id, in_use=stateful)
-        async with self.addresses.starting(found):
-            await self._start(found, event, stateful, held)
+        instance = await self.addresses.allocate(id, in_use=stateful)
+        async with self.addresses.starting(instance):
+            await self._start(instance, event, stateful, held)
 
-    async def _start(self, found: Expanded, event: str, stateful: bool, held: bool) -> None:
-        id = found.id
-        await self._prepare_host(found)
-        paths, rootfs = self.paths(found.name), self.rootfs(found)
-        idmapped, disk_map = await self.rootfs_shifter.prepare(found, rootfs)
+    async def _start(self, instance: Expanded, event: str, stateful: bool, held: bool) -> None:
+        id = instance.id
+        await self._prepare_host(instance)
+        paths, rootfs = self.paths(instance.name), self.rootfs(instance)
+        idmapped, disk_map = await self.rootfs_shifter.prepare(instance, rootfs)
         if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat indefinitely.
-            await self.before_start(found)
+            await self.before_start(instance)
         if not stateful:
             await trio.to_thread.run_sync(
                 start_settings.apply_templates, self.reports.expand_with_pending(id), rootfs, disk_map
             )
-        chosen = self._limits.balance({id: found.config.get("limits.cpu", "")})
-        async with self.volume_shifter.shifted_for(id, found.devices.values(), found.idmap), Rollback() as undo:
-            attached, limits = await self._prepare(found, undo, chosen.get(id, ""))
+        chosen = self._limits.balance({id: instance.config.get("limits.cpu", "")})
+        async with self.volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap), Rollback() as undo:
+            attached, limits = await self._prepare(instance, undo, chosen.get(id, ""))
             listening = await run_blocking(id, listen, paths.devlxd)
             undo.add("close the devlxd socket", partial(scm_rights.close, listening))
             save_attached_devices(paths.attached_devices, attached)
@@ -289,18 +289,18 @@ class Runner:
                 stateful=stateful,
                 held=held,
             )
-            running = await self.driver.start(found, spec, undo)
-            live = ContainerHandle(running, found, attached, listening)
+            running = await self.driver.start(instance, spec, undo)
+            live = ContainerHandle(running, instance, attached, listening)
             live.pausing = held
-            undo.add(f"kill {found.name}", live.abort)
+            undo.add(f"kill {instance.name}", live.abort)
             self._watch(id, live)
             async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
-                await self.driver.devices.post_start(found, live)
+                await self.driver.devices.post_start(instance, live)
                 if stateful:
                     await run_blocking(id, self._limits.reapply, live, rootfs)
                     self._limits.write_cpus(self._limits.balance({}))
                 save_applied(paths.applied, live)
-        self._apply_missed_changes(found)
+        self._apply_missed_changes(instance)
         self._limits.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
         if _has_checkpoint(rootfs):
             await self.checkpoints.delete(id)
@@ -320,45 +320,49 @@ class Runner:
         if started.id in self._live and (now.config, now.devices) != (started.config, started.devices):
             self.update(started.id)
 
-    async def _prepare_host(self, found: Expanded) -> None:
+    async def _prepare_host(self, instance: Expanded) -> None:
         """Prepare the host for a container start. None of this needs a rollback if the start fails."""
-        self.maas.schedule_sync(found)  # Do not wait for MAAS: it may be running in one of the containers.
-        await self._storage.make_ready(found.container.pool, found.name)
-        self._warn_about_host(found)
-        await self._storage.shared.acquire_custom_volumes(found.devices.values())
-        if wanted := found.config.get("linux.kernel_modules"):
+        self.maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
+        await self._storage.make_ready(instance.container.pool, instance.name)
+        self._warn_about_host(instance)
+        await self._storage.shared.acquire_custom_volumes(instance.devices.values())
+        if wanted := instance.config.get("linux.kernel_modules"):
             await kernel_modules.load(wanted)
-        await self._networks.write_static_leases(found)
-        await trio.to_thread.run_sync(self.paths(found.name).create_directories)
+        await self._networks.write_static_leases(instance)
+        await trio.to_thread.run_sync(self.paths(instance.name).create_directories)
 
-    def _warn_about_host(self, found: Expanded) -> None:
+    def _warn_about_host(self, instance: Expanded) -> None:
         """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
-        ignored = ignored_limits(found.config, found.devices, self.layout)
-        if found.config.get("raw.apparmor") and not self.apparmor.label(found.name):
+        ignored = ignored_limits(instance.config, instance.devices, self.layout)
+        if instance.config.get("raw.apparmor") and not self.apparmor.label(instance.name):
             ignored["raw.apparmor"] = "the kernel has no AppArmor support"
         if (
-            root_disk(found.devices)[1].get("size")
-            and not self._storage.driver(found.container.pool).capabilities.quotas
+            root_disk(instance.devices)[1].get("size")
+            and not self._storage.driver(instance.container.pool).capabilities.quotas
         ):
-            ignored["size"] = f'storage pool "{found.container.pool}" does not support quotas'
+            ignored["size"] = f'storage pool "{instance.container.pool}" does not support quotas'
         for key, cause in ignored.items():
-            logger.warning("configuration key has no effect on this host", container=found.name, key=key, cause=cause)
+            logger.warning(
+                "configuration key has no effect on this host", container=instance.name, key=key, cause=cause
+            )
 
     async def _prepare(
-        self, found: Expanded, undo: Rollback, cpus: str
+        self, instance: Expanded, undo: Rollback, cpus: str
     ) -> tuple[dict[str, AttachedDevice], Iterable[Setting]]:
         """Set up devices and the AppArmor profile for a start, and return the devices and the cgroup limits.
 
         Args:
             cpus: The container's cpuset, or "" for all CPUs.
         """
-        rootfs = self.rootfs(found)
-        undo.add(f"remove the devices of {found.name}", self.driver.devices.clean, found.name)
-        attached = await trio.to_thread.run_sync(self.driver.devices.prepare, found)
+        rootfs = self.rootfs(instance)
+        undo.add(f"remove the devices of {instance.name}", self.driver.devices.clean, instance.name)
+        attached = await trio.to_thread.run_sync(self.driver.devices.prepare, instance)
         attached |= await self.driver.builtin_devices()
-        limits = await run_blocking(found.id, self._limits.start_settings, found.config, found.devices, rootfs, cpus)
-        undo.add(f"unload the AppArmor profile of {found.name}", self.apparmor.unload, found.name)
-        await self.apparmor.load(start_settings.confinement(found.name, found.config))
+        limits = await run_blocking(
+            instance.id, self._limits.start_settings, instance.config, instance.devices, rootfs, cpus
+        )
+        undo.add(f"unload the AppArmor profile of {instance.name}", self.apparmor.unload, instance.name)
+        await self.apparmor.load(start_settings.confinement(instance.name, instance.config))
         return attached, limits
 
     async def _fill_volatile(self, id: str) -> None:
@@ -416,42 +420,44 @@ class Runner:
         The caller must be inside `update_lock`.
         """
         live = self._live.get(id)  # Read before any await: `update_lock` has not locked a container that starts later.
-        found = await self._complete_nics(id) if live and live.running.alive else None
+        instance = await self._complete_nics(id) if live and live.running.alive else None
         await self._node.watermark.advance()  # Do this after reading the database, which can advance during the write.
-        if live is None or found is None or not live.running.alive:
+        if live is None or instance is None or not live.running.alive:
             return
         live.device_cgroup.set_devices(expand(self._node.store.view(), id).devices)
         await live.device_cgroup.sync(self.driver)
-        if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
-            await kernel_modules.load(found.config.get("linux.kernel_modules", ""))
-        await self._apply_apparmor_and_limits(found, live)
-        before, live.applied = live.applied, found.config
-        if found.devices != live.desired_devices:
-            live.desired_devices = found.devices
+        if instance.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
+            await kernel_modules.load(instance.config.get("linux.kernel_modules", ""))
+        await self._apply_apparmor_and_limits(instance, live)
+        before, live.applied = live.applied, instance.config
+        if instance.devices != live.desired_devices:
+            live.desired_devices = instance.devices
             self._device_watcher.refresh()
-        save_applied(self.paths(found.name).applied, live)
-        live.devlxd_events.publish_config_events(before, found.config)
-        if before.get("limits.cpu") != found.config.get("limits.cpu"):
+        save_applied(self.paths(instance.name).applied, live)
+        live.devlxd_events.publish_config_events(before, instance.config)
+        if before.get("limits.cpu") != instance.config.get("limits.cpu"):
             self._limits.write_cpus(self._limits.balance({}))
-        await self._storage.shared.acquire_custom_volumes(found.devices.values())
-        with self.addresses.changing(found, live):
-            await self._networks.write_static_leases(found)  # Before a new NIC asks for its address.
-            await self.driver.devices.reconcile(found, live)
+        await self._storage.shared.acquire_custom_volumes(instance.devices.values())
+        with self.addresses.changing(instance, live):
+            await self._networks.write_static_leases(instance)  # Before a new NIC asks for its address.
+            await self.driver.devices.reconcile(instance, live)
 
-    async def _apply_apparmor_and_limits(self, found: Expanded, live: ContainerHandle) -> None:
+    async def _apply_apparmor_and_limits(self, instance: Expanded, live: ContainerHandle) -> None:
         async with Rollback() as undo:
-            if any(found.config.get(key) != live.applied.get(key) for key in start_settings.APPARMOR_KEYS):
-                before = start_settings.confinement(found.name, live.applied)
+            if any(instance.config.get(key) != live.applied.get(key) for key in start_settings.APPARMOR_KEYS):
+                before = start_settings.confinement(instance.name, live.applied)
                 undo.add("restore the previous AppArmor profile", self.apparmor.load, before)
-                await self.apparmor.load(start_settings.confinement(found.name, found.config))
-            await run_blocking(found.id, self._limits.apply, live, found.config, found.devices, self.rootfs(found))
+                await self.apparmor.load(start_settings.confinement(instance.name, instance.config))
+            await run_blocking(
+                instance.id, self._limits.apply, live, instance.config, instance.devices, self.rootfs(instance)
+            )
 
     async def _complete_nics(self, id: str) -> Expanded:
         """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
-        found = expand(self._node.store.view(), id)
-        if volatile.has_missing_keys(found.status.volatile, found.devices):
+        instance = expand(self._node.store.view(), id)
+        if volatile.has_missing_keys(instance.status.volatile, instance.devices):
             await self.reports.transact(
-                f"attach devices to container {found.name}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
+                f"attach devices to container {instance.name}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
             )
         return await self.addresses.allocate(id, in_use=True)
 
@@ -503,21 +509,21 @@ class Runner:
         running_now = await self.driver.find_all()
         view = self._node.store.view()
         async with trio.open_nursery() as nursery:  # Each container can block for 30 seconds.
-            for found, running in self.reattacher.own_containers(view, running_now):
-                nursery.start_soon(self._reattach, found, running)
-        begun = await trio.to_thread.run_sync(self.driver.devices.clean_all, running_now)
-        await self.reattacher.clear_stopped(view, begun)
+            for instance, running in self.reattacher.own_containers(view, running_now):
+                nursery.start_soon(self._reattach, instance, running)
+        pending = await trio.to_thread.run_sync(self.driver.devices.clean_all, running_now)
+        await self.reattacher.clear_stopped(view, pending)
 
     async def reattach(self, id: str) -> None:
         """Reattach to a running container that has only now been assigned to this member in the database."""
         if id in self._live:
             await self.reports.report(id, self.state(id))
             return
-        found = expand(self._node.store.view(), id)
-        running = await self.driver.find(found.name)
+        instance = expand(self._node.store.view(), id)
+        running = await self.driver.find(instance.name)
         if running is not None:
-            await trio.to_thread.run_sync(self.paths(found.name).create_directories)
-            await self._reattach(found, running)
+            await trio.to_thread.run_sync(self.paths(instance.name).create_directories)
+            await self._reattach(instance, running)
 
     async def kill_by_name(self, name: str) -> None:
         """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.
@@ -543,13 +549,13 @@ class Runner:
         elif live.is_frozen and expand(self._node.store.view(), id).status.state != FROZEN:
             await live.running.freeze(False)
 
-    async def _reattach(self, found: Expanded, running: RunningInstance) -> None:
+    async def _reattach(self, instance: Expanded, running: RunningInstance) -> None:
         """Resume supervising a running container.
 
         If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
         """
-        id, paths = found.id, self.paths(found.name)
-        live = ContainerHandle(running, found, load_attached_devices(paths.attached_devices), None)
+        id, paths = instance.id, self.paths(instance.name)
+        live = ContainerHandle(running, instance, load_attached_devices(paths.attached_devices), None)
         if (saved := load_applied(paths.applied)) is not None:
             live.applied, live.desired_devices = saved.config, saved.devices
         self._watch(id, live)
@@ -559,13 +565,13 @@ class Runner:
                 await live.abort()
             except DriverError as error:  # This must not prevent the daemon from starting.
                 logger.error(
-                    "failed to kill container after an interrupted start", container=found.name, error=str(error)
+                    "failed to kill container after an interrupted start", container=instance.name, error=str(error)
                 )
                 live.busy = False
         elif running.groups.is_pinning:
             self.start_task(self.reattacher.sync_state_later, id, live)
         else:
-            await self.reattacher.sync_state(found, running)
+            await self.reattacher.sync_state(instance, running)
 
 
 def _has_checkpoint(rootfs: Path) -> bool:

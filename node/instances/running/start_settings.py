@@ -12,7 +12,7 @@ from lxdnode.drivers.linux.files import Root
 from lxdnode.node.instances.records import Expanded
 
 
-def apply_templates(found: Expanded, rootfs: Path, disk_map: str) -> None:
+def apply_templates(instance: Expanded, rootfs: Path, disk_map: str) -> None:
     """Render a container's image templates for `start` and for any trigger in `volatile.apply_template`.
 
     Args:
@@ -21,18 +21,18 @@ def apply_templates(found: Expanded, rootfs: Path, disk_map: str) -> None:
     Raises:
         DriverError: A template could not be rendered.
     """
-    pending = found.status.volatile.get("volatile.apply_template")
+    pending = instance.status.volatile.get("volatile.apply_template")
     container = {
-        "name": found.name,
+        "name": instance.name,
         "type": "container",
-        "architecture": found.container.architecture,
-        "privileged": str(is_true(found.config.get("security.privileged"))).lower(),
-        "ephemeral": str(found.container.ephemeral).lower(),
+        "architecture": instance.container.architecture,
+        "privileged": str(is_true(instance.config.get("security.privileged"))).lower(),
+        "ephemeral": str(instance.container.ephemeral).lower(),
     }
     with Root(rootfs, idmap.decode(disk_map)) as root:
         triggers = [*([pending] if pending else []), "start"]
         metadata.render_templates(
-            rootfs.parent, root, triggers, metadata.Context(container, found.config, found.devices)
+            rootfs.parent, root, triggers, metadata.Context(container, instance.config, instance.devices)
         )
 
 

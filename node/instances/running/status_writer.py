@@ -102,20 +102,24 @@ class StatusWriter:
         """Set the nursery in which pending reports are retried."""
         self._nursery = nursery
 
-    def resume(self, gone: Iterable[str]) -> None:
+    def resume(self, stopped: Iterable[str]) -> None:
         """Commit the reports left by a previous daemon process. Call this once the running containers are known.
 
         Args:
-            gone: IDs of the containers that stopped while the daemon was down.
+            stopped: IDs of the containers that stopped while the daemon was down.
         """
         for id in self._pending:
             self._nursery.start_soon(self._retry, id)
         # Check every container: its start may be missing from the database too.
-        for id, one in self._node.store.view().all(CONTAINERS):
-            if one.member == self._node.member and self._state(id) == STOPPED and self._paths(id).is_autostart_blocked:
+        for id, container in self._node.store.view().all(CONTAINERS):
+            if (
+                container.member == self._node.member
+                and self._state(id) == STOPPED
+                and self._paths(id).is_autostart_blocked
+            ):
                 known = self._pending.get(id) or StatusReport(STOPPED)
                 self.enqueue(id, known.merged_with(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
-        for id in gone:
+        for id in stopped:
             if id not in self._pending:
                 self._nursery.start_soon(self.report_exited, id)
 
@@ -130,13 +134,15 @@ class StatusWriter:
             try:
                 await self._commit(id, StatusReport(STOPPED))
             except NodeError as error:
-                logger.warning("failed to record container state, will retry", container=self.name(id), why=str(error))
+                logger.warning(
+                    "failed to record container state, will retry", container=self.name(id), reason=str(error)
+                )
                 self.enqueue(id, StatusReport(STOPPED))
 
     def name(self, id: str) -> str:
         """Return a container's name for use in messages, or its ID if it no longer exists."""
-        found = self._node.store.view().get(CONTAINERS, id)
-        return found.name if found else id
+        record = self._node.store.view().get(CONTAINERS, id)
+        return record.name if record else id
 
     async def transact(self, request: str, rule: Callable[[Tx], T]) -> T:
         """Commit a transaction on behalf of the current requestor, or of this member if there is none."""
@@ -172,7 +178,10 @@ class StatusWriter:
                 await self._commit(id, report)
             except NodeError as error:
                 logger.warning(
-                    "failed to record container state, will retry", container=self.name(id), state=state, why=str(error)
+                    "failed to record container state, will retry",
+                    container=self.name(id),
+                    state=state,
+                    reason=str(error),
                 )
                 self.enqueue(id, report)
 

@@ -23,11 +23,11 @@ from lxdnode.node.operations.operations import Operation
 class ConsoleSession:
     """One client's console session with a container on this member."""
 
-    def __init__(self, runner: Runner, found: Expanded, width: int, height: int) -> None:
+    def __init__(self, runner: Runner, instance: Expanded, width: int, height: int) -> None:
         self._runner = runner
-        self._found = found
+        self._instance = instance
         self._size = width, height
-        live = runner.live(found.id)
+        live = runner.live(instance.id)
         if live is None or not live.running.alive:
             raise Invalid("Container is not running")
         if live.is_frozen:
@@ -38,7 +38,7 @@ class ConsoleSession:
     async def run(self, _operation: Operation) -> None:
         """Relay between the client and the console until the control websocket closes or the container exits."""
         terminal, control = await self.sockets.join("0", CONTROL)
-        async with self._runner.driver.attach_console(self._found.id, self._live.running) as opened:
+        async with self._runner.driver.attach_console(self._instance.id, self._live.running) as opened:
             await self._resize(*self._size)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive_into, terminal, opened.input.send_all)
@@ -76,7 +76,7 @@ class ConsoleSession:
                         await self._resize(int(message["args"]["width"]), int(message["args"]["height"]))
 
     async def _resize(self, width: int, height: int) -> None:
-        await self._runner.driver.resize_console(self._found.id, self._live.running, width, height)
+        await self._runner.driver.resize_console(self._instance.id, self._live.running, width, height)
 
 
 async def read_log(runner: Runner, name: str) -> bytes:

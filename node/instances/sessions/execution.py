@@ -71,9 +71,9 @@ class CommandRequest:
 class ExecSession:
     """One exec session in a container on this member."""
 
-    def __init__(self, runner: Runner, found: Expanded, request: CommandRequest) -> None:
+    def __init__(self, runner: Runner, instance: Expanded, request: CommandRequest) -> None:
         self._runner = runner
-        self._found = found
+        self._instance = instance
         self._request = request
         if not request.command:
             raise Invalid("No command was given")
@@ -84,13 +84,13 @@ class ExecSession:
             raise Invalid("The command, working directory and environment must not contain NUL bytes")
         if not (0 <= request.user < _INVALID_ID and 0 <= request.group < _INVALID_ID):
             raise Invalid(f"The command's user and group must be numbers from 0 to {_INVALID_ID - 1}")
-        live = runner.live(found.id)
+        live = runner.live(instance.id)
         if live is None or not live.running.alive:
             raise Invalid("Container is not running.")
         if live.is_frozen:
             raise Invalid("Container is frozen.")
         self._running = live.running
-        self._threads = f"commands of {found.id}"  # Separate from the threads that may block on its files.
+        self._threads = f"commands of {instance.id}"  # Separate from the threads that may block on its files.
 
     def sockets(self) -> OperationWebsockets:
         """Return the websockets that the client must connect to."""
@@ -173,7 +173,7 @@ class ExecSession:
             devnull = os.open(os.devnull, os.O_RDWR)
             with await self._attach((devnull, devnull, devnull)) as command:
                 return await command.wait(), {}
-        logs = self._runner.paths(self._found.name).logs
+        logs = self._runner.paths(self._instance.name).logs
         names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
         inside, (stdin, *outputs) = _pipes(await self._stream_owner())
         os.close(stdin)
@@ -186,7 +186,7 @@ class ExecSession:
                     status = await command.wait()
                     out.finish()
                     err.finish()
-        url = f"/1.0/containers/{self._found.name}/logs"
+        url = f"/1.0/containers/{self._instance.name}/logs"
         return status, {"output": {str(number): f"{url}/{name}" for number, name in enumerate(names, 1)}}
 
     async def _attach(self, streams: tuple[int, ...]) -> Command:
@@ -211,8 +211,8 @@ class ExecSession:
 
         Nothing is inherited from the daemon.
         """
-        given = environment(self._found.config) | dict(self._request.environment)
-        has_snaps = "PATH" not in given and await run_blocking(self._found.id, self._has_snaps)
+        given = environment(self._instance.config) | dict(self._request.environment)
+        has_snaps = "PATH" not in given and await run_blocking(self._instance.id, self._has_snaps)
         snaps = ":/snap/bin" if has_snaps else ""
         of_root = {} if self._request.user else {"HOME": "/root", "USER": "root"}
         return {"PATH": _DEFAULT_PATH + snaps, "LANG": "C.UTF-8"} | of_root | given

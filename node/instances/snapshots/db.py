@@ -35,8 +35,8 @@ KIND = "snapshot"
 
 def list_snapshots(view: View, container: str) -> list[tuple[str, Snapshot]]:
     """Return (ID, record) for each completed snapshot of the container with the given ID, oldest first."""
-    found = [(id, one) for id, one in view.all(SNAPSHOTS, container) if one.phase == "created"]
-    return sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name))
+    matches = [(id, snapshot) for id, snapshot in view.all(SNAPSHOTS, container) if snapshot.phase == "created"]
+    return sorted(matches, key=lambda pair: (pair[1].created_at, pair[1].name))
 
 
 def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
@@ -72,7 +72,7 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
     if owner is None:
         raise NotFound
     config, kept = split(snapshot.config)
-    was = msgspec.structs.replace(
+    as_instance = msgspec.structs.replace(
         owner,
         name=f"{owner.name}/{snapshot.name}",
         architecture=snapshot.architecture,
@@ -85,10 +85,10 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
         volume=owner.volume if snapshot.volume is None else snapshot.volume,
         volume_description=owner.volume_description if snapshot.volume is None else snapshot.volume_description,
     )
-    profiles = [profile for one in snapshot.profiles if (profile := view.get(PROFILES, one)) is not None]
+    profiles = [profile for profile_id in snapshot.profiles if (profile := view.get(PROFILES, profile_id)) is not None]
     expanded = overlay(profiles, snapshot.config, snapshot.devices)
     status = Status(volatile=kept, last_used_at=snapshot.last_used_at, stateful=snapshot.stateful)
-    return Expanded(container, was, status, snapshot.config, [profile.name for profile in profiles], *expanded)
+    return Expanded(container, as_instance, status, snapshot.config, [profile.name for profile in profiles], *expanded)
 
 
 def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0) -> None:
@@ -130,7 +130,7 @@ def _put_new(tx: Tx, container: str, id: str, owner: str, snapshot: Snapshot) ->
 def add(tx: Tx, container: str, snapshot: Snapshot) -> None:
     """Insert the record of a snapshot whose volume was copied or imported together with its container."""
     owner = _parent_container(tx, container)
-    profiles = [profile for one in snapshot.profiles if (profile := tx.get(PROFILES, one)) is not None]
+    profiles = [profile for profile_id in snapshot.profiles if (profile := tx.get(PROFILES, profile_id)) is not None]
     devices = with_root_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
     _put_new(tx, container, str(uuid.uuid4()), owner.name, msgspec.structs.replace(snapshot, devices=devices))
 
@@ -150,7 +150,7 @@ def with_root_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
     roots = [name for name, device in expanded.items() if is_root(device)]
     if len(roots) == 1 and expanded[roots[0]].get("pool") == pool:
         return devices
-    name = next((one for one in roots if one in devices), roots[0] if roots else "root")
+    name = next((root_disk for root_disk in roots if root_disk in devices), roots[0] if roots else "root")
     disk = expanded.get(name, {"type": "disk", "path": "/"})
     return devices | {name: disk | {"pool": pool}}
 

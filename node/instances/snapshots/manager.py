@@ -228,7 +228,7 @@ class Snapshots:
         """
         pool = self._storage.driver(owner.pool)
         snapshots = dict(snapshot_db.list_snapshots(self._node.store.view(), container))
-        newer = {one: snapshots[one].name for one in [*snapshots][[*snapshots].index(id) + 1 :]}
+        newer = {snapshot: snapshots[snapshot].name for snapshot in [*snapshots][[*snapshots].index(id) + 1 :]}
         if not newer or not pool.capabilities.restore_deletes_newer:
             return {}
         if not is_true(owner.volume.get("zfs.remove_snapshots") or pool.config.get("volume.zfs.remove_snapshots")):
@@ -256,8 +256,8 @@ class Snapshots:
         request = f"restore snapshot {owner.name}/{snapshot.name}"
         # Their data is gone, so no record may list them as available. One transaction cannot hold many.
         for newer in lost:
-            condemn = partial(snapshot_db.mark_deleting, container=container, id=newer)
-            await self._node.store.transact_until_committed(condemn, requestor=requestor, request=request)
+            mark_deleting = partial(snapshot_db.mark_deleting, container=container, id=newer)
+            await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
         await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
         after = expand(self._node.store.view(), container)
         self._containers.runner.maas.schedule_sync(after, expand(view, container))
@@ -321,10 +321,10 @@ class Snapshots:
         )
 
     def _get_container(self, container: str) -> Container:
-        found = self._node.store.view().get(CONTAINERS, container)
-        if found is None:
+        record = self._node.store.view().get(CONTAINERS, container)
+        if record is None:
             raise NotFound
-        return found
+        return record
 
     def _find(self, container: str, name: str) -> str:
         return snapshot_db.find(self._node.store.view(), container, name)[0]

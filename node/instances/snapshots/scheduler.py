@@ -88,22 +88,24 @@ class Scheduler:
                 await trio.lowlevel.checkpoint()
         return earliest
 
-    def _jobs(self, found: Expanded) -> Iterator[tuple[Job, float]]:
-        yield self._take, _next_due(found)
-        if _needs_new_cursor(found):
+    def _jobs(self, instance: Expanded) -> Iterator[tuple[Job, float]]:
+        yield self._take, _next_due(instance)
+        if _needs_new_cursor(instance):
             yield self._reset_cursor, 0
-        snapshots = self._node.store.view().all(SNAPSHOTS, found.id)
-        dates = (one.expires_at for _, one in snapshots if one.expires_at and one.phase == "created")
+        snapshots = self._node.store.view().all(SNAPSHOTS, instance.id)
+        dates = (
+            snapshot.expires_at for _, snapshot in snapshots if snapshot.expires_at and snapshot.phase == "created"
+        )
         yield self._expire, min(dates, default=math.inf)
 
     async def _run_job(self, job: Job, id: str) -> None:
         try:
             await job(id)
         except Exception as error:  # One container must not stop the jobs of the others.
-            if found := self._local_container(id):
+            if instance := self._local_container(id):
                 logger.error(
                     "scheduled snapshot or expiry failed",
-                    container=found.name,
+                    container=instance.name,
                     error=error_message(error),
                     retry_in=_RETRY_INTERVAL,
                     exc_info=error if is_internal_error(error) else None,
@@ -121,25 +123,25 @@ class Scheduler:
 
     async def _reset_cursor(self, id: str) -> None:
         def reset(tx: Tx) -> str | None:
-            found = expand(tx, id)
-            if not _needs_new_cursor(found):
+            instance = expand(tx, id)
+            if not _needs_new_cursor(instance):
                 return None
-            _put_cursor(tx, found, schedule := _active_schedule(found), time.time())
+            _put_cursor(tx, instance, schedule := _active_schedule(instance), time.time())
             return schedule
 
-        if found := self._local_container(id):
-            request = f"update the snapshot schedule of {found.name}"
+        if expanded := self._local_container(id):
+            request = f"update the snapshot schedule of {expanded.name}"
             schedule = await self._node.store.transact(reset, requestor=self._requestor, request=request)
             if schedule is not None:
-                logger.info("snapshot schedule changed", container=found.name, schedule=schedule or "inactive")
+                logger.info("snapshot schedule changed", container=expanded.name, schedule=schedule or "inactive")
 
     async def _take(self, id: str) -> None:
         await self._until_idle(id)
         async with self._limiter, self._node.locks.hold(id, SCHEDULED):
-            found = self._local_container(id)
-            if found is None or _next_due(found) > time.time():
+            instance = self._local_container(id)
+            if instance is None or _next_due(instance) > time.time():
                 return
-            advance = partial(_advance_cursor, before=found, now=time.time())
+            advance = partial(_advance_cursor, before=instance, now=time.time())
             await self._snapshots.create_locked(id, "", False, self._requestor, on_confirm=advance)
 
     async def _expire(self, id: str) -> None:
@@ -155,15 +157,15 @@ class Scheduler:
             async with self._node.locks.hold(id, SCHEDULED):
                 pass
 
-    async def before_start(self, found: Expanded) -> None:
+    async def before_start(self, instance: Expanded) -> None:
         """Take the `@startup` snapshot of a container, if it has that schedule. The caller holds its lock."""
-        if not snapshot_keys.has_startup(found.config.get("snapshots.schedule", "")):
+        if not snapshot_keys.has_startup(instance.config.get("snapshots.schedule", "")):
             return
         try:
             await self._node.wait_until_ready()
-            await self._snapshots.create_locked(found.id, "", False, self._requestor)
+            await self._snapshots.create_locked(instance.id, "", False, self._requestor)
         except Unavailable as error:  # Containers must be able to start without a quorum.
-            logger.error("startup snapshot was not taken", container=found.name, error=str(error))
+            logger.error("startup snapshot was not taken", container=instance.name, error=str(error))
         except (NodeError, DriverError) as error:
             raise NodeError(f"Cannot take the @startup snapshot that snapshots.schedule requires: {error}") from None
 
@@ -172,14 +174,16 @@ class Scheduler:
         return f"member:{self._node.member}"
 
 
-def _active_schedule(found: Expanded) -> str:
+def _active_schedule(instance: Expanded) -> str:
     """Return the snapshot schedule that applies to a container in its present state, or "" if none does."""
     # A container that restarts, or that stopped with its host, counts as running.
-    will_start = found.config.get("volatile.last_state.power") == "RUNNING"
-    is_running = found.status.state != STOPPED or (will_start and not is_false(found.config.get("boot.autostart")))
-    if not is_running and not is_true(found.config.get("snapshots.schedule.stopped")):
+    will_start = instance.config.get("volatile.last_state.power") == "RUNNING"
+    is_running = instance.status.state != STOPPED or (
+        will_start and not is_false(instance.config.get("boot.autostart"))
+    )
+    if not is_running and not is_true(instance.config.get("snapshots.schedule.stopped")):
         return ""
-    schedule = found.config.get("snapshots.schedule", "")
+    schedule = instance.config.get("snapshots.schedule", "")
     try:
         snapshot_keys.check_schedule(schedule)
     except ValueError:
@@ -187,32 +191,32 @@ def _active_schedule(found: Expanded) -> str:
     return schedule
 
 
-def _next_due(found: Expanded) -> float:
+def _next_due(instance: Expanded) -> float:
     """Return the Unix time at which a container's next scheduled snapshot is due.
 
     A due time that passed while the container was running still counts after it stops.
     """
-    cursor = found.status.schedule
-    if cursor is None or cursor.schedule != found.config.get("snapshots.schedule"):
+    cursor = instance.status.schedule
+    if cursor is None or cursor.schedule != instance.config.get("snapshots.schedule"):
         return math.inf
-    return snapshot_keys.next_due(cursor.schedule, found.id, cursor.done_until)
+    return snapshot_keys.next_due(cursor.schedule, instance.id, cursor.done_until)
 
 
-def _needs_new_cursor(found: Expanded) -> bool:
-    cursor = found.status.schedule or ScheduleCursor()
+def _needs_new_cursor(instance: Expanded) -> bool:
+    cursor = instance.status.schedule or ScheduleCursor()
     if cursor.done_until > time.time() + _CLOCK_ERROR:
         return True
-    return cursor.schedule != _active_schedule(found) and _next_due(found) > time.time()
+    return cursor.schedule != _active_schedule(instance) and _next_due(instance) > time.time()
 
 
-def _put_cursor(tx: Tx, found: Expanded, schedule: str, now: float) -> None:
+def _put_cursor(tx: Tx, instance: Expanded, schedule: str, now: float) -> None:
     cursor = ScheduleCursor(schedule=schedule, done_until=now) if schedule else None
-    tx.put(STATUS, found.id, msgspec.structs.replace(found.status, schedule=cursor))
+    tx.put(STATUS, instance.id, msgspec.structs.replace(instance.status, schedule=cursor))
 
 
 def _advance_cursor(tx: Tx, before: Expanded, now: float) -> None:
     """Mark all scheduled snapshots up to `now` as done. After a long outage, one snapshot replaces all missed ones."""
-    found = expand(tx, before.id)
-    if (found.container.member, found.status.schedule) != (before.container.member, before.status.schedule):
-        raise NodeError(f'Cannot take the scheduled snapshot of "{found.name}": its member or schedule has changed')
-    _put_cursor(tx, found, before.config["snapshots.schedule"], now)
+    instance = expand(tx, before.id)
+    if (instance.container.member, instance.status.schedule) != (before.container.member, before.status.schedule):
+        raise NodeError(f'Cannot take the scheduled snapshot of "{instance.name}": its member or schedule has changed')
+    _put_cursor(tx, instance, before.config["snapshots.schedule"], now)

@@ -236,7 +236,7 @@ class Benchmark:
 
         listener = asyncio.create_task(listen())
         rows = []
-        began = time.time()
+        started = time.time()
         for number in range(max(1, self.options.requests // 10)):
             body["config"]["user.x"] = str(number)
             requested = time.time()
@@ -259,7 +259,7 @@ class Benchmark:
             )
         listener.cancel()
         for name in rows[0]:
-            summary = summarize([row[name] for row in rows], time.time() - began)
+            summary = summarize([row[name] for row in rows], time.time() - started)
             self.results.add(f"g.{name}_{client.endpoint.transport}", summary)
 
     async def scale(self) -> None:

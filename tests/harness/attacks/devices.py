@@ -20,10 +20,10 @@ LOOPS = Path("/dev/loop-control")
 @pytest.fixture
 def node() -> Iterator[Path]:
     """A device node that stands in for a symlink in /dev/disk/by-id or a node in /dev/bus/usb."""
-    folder = Path(tempfile.mkdtemp(dir="/dev"))
-    os.mknod(folder / "stick", stat.S_IFCHR | 0o600, Path("/dev/loop-control").stat().st_rdev)
-    yield folder / "stick"
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(dir="/dev"))
+    os.mknod(directory / "stick", stat.S_IFCHR | 0o600, Path("/dev/loop-control").stat().st_rdev)
+    yield directory / "stick"
+    shutil.rmtree(directory)
 
 
 @pytest.fixture
@@ -53,10 +53,10 @@ def add_device_node(guest: Guest, name: str, device: Path) -> None:
 
     The node is on a disk device, where only the device cgroup denies access. The rootfs is mounted nodev.
     """
-    found, folder = device.stat(), guest.server.directory / "brought"
-    folder.mkdir(exist_ok=True)
-    (folder / name).unlink(missing_ok=True)
-    os.mknod(folder / name, stat.S_IFMT(found.st_mode), found.st_rdev)
-    (folder / name).chmod(0o666)
+    result, directory = device.stat(), guest.server.directory / "brought"
+    directory.mkdir(exist_ok=True)
+    (directory / name).unlink(missing_ok=True)
+    os.mknod(directory / name, stat.S_IFMT(result.st_mode), result.st_rdev)
+    (directory / name).chmod(0o666)
     (guest.rootfs / name).symlink_to(f"nodes/{name}")
-    guest.add_devices(nodes={"type": "disk", "source": str(folder), "path": "/nodes"})
+    guest.add_devices(nodes={"type": "disk", "source": str(directory), "path": "/nodes"})

@@ -44,11 +44,11 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
             new.addfile(entry, io.BytesIO(data))
         for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
             new.addfile(tarfile.TarInfo(f"backup/{top}/state/inventory.img"))
-        for found in list(old):
-            if found.name.startswith("backup/container/rootfs"):
+        for result in list(old):
+            if result.name.startswith("backup/container/rootfs"):
                 for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
-                    copied = copy(found)
-                    copied.name = found.name.replace("backup/container", f"backup/{top}", 1)
-                    copied.linkname = found.linkname.replace("backup/container", f"backup/{top}", 1)
-                    new.addfile(copied, old.extractfile(found) if found.isreg() else None)
+                    copied = copy(result)
+                    copied.name = result.name.replace("backup/container", f"backup/{top}", 1)
+                    copied.linkname = result.linkname.replace("backup/container", f"backup/{top}", 1)
+                    new.addfile(copied, old.extractfile(result) if result.isreg() else None)
     return out.getvalue()

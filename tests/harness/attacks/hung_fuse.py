@@ -153,8 +153,8 @@ def _touch() -> None:
 def main(namespace: str, path: str, file: str = "") -> None:
     """Mount the hung file system at `path`, then report readiness."""
     assert _libc.setns(os.open(namespace, os.O_RDONLY), _CLONE_NEWNS) == 0
-    for folder in ("/tmp/deaf", "/tmp/empty"):
-        os.makedirs(folder, exist_ok=True)  # noqa: PTH103
+    for directory in ("/tmp/deaf", "/tmp/empty"):
+        os.makedirs(directory, exist_ok=True)  # noqa: PTH103
     requests = os.open("/dev/fuse", os.O_RDWR)
     _mount(b"none", "/tmp/deaf", b"fuse", f"fd={requests},rootmode=40000,user_id=0,group_id=0")
     child = os.fork()

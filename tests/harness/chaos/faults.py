@@ -147,8 +147,8 @@ class Faults:
         return lambda: _start([member])
 
     def _is_healthy(self) -> bool:
-        shown = self._members[0].get("/internal/cluster/status")["members"]
-        return all(one["role"] != "spare" and one["heartbeat_age"] < 1 for one in shown)
+        info = self._members[0].get("/internal/cluster/status")["members"]
+        return all(one["role"] != "spare" and one["heartbeat_age"] < 1 for one in info)
 
     # Links
 

@@ -115,13 +115,13 @@ class Chaos:
         """Inject rounds of faults. Each round has its own RNG, so a skipped fault does not affect later rounds."""
         end = time.monotonic() + seconds
         for number in count():
-            self._faults.rng = chance = Random(f"{self.report.seed}/{number}")
-            self._rest(chance)
-            last = chance.uniform(0.3, 4)
-            endings = [ending for _ in range(chance.choice([1, 1, 2])) if (ending := self._fault())]
-            if not self._only and chance.random() < 0.25:
+            self._faults.rng = rng = Random(f"{self.report.seed}/{number}")
+            self._rest(rng)
+            last = rng.uniform(0.3, 4)
+            endings = [ending for _ in range(rng.choice([1, 1, 2])) if (ending := self._fault())]
+            if not self._only and rng.random() < 0.25:
                 self.report.faults["turn of the guest"] += 1
-                self._guest.toggle_membership(chance.choice(self._cluster.members))
+                self._guest.toggle_membership(rng.choice(self._cluster.members))
             time.sleep(last)
             for ending in endings:
                 ending()
@@ -170,8 +170,8 @@ class Chaos:
             client.stop()
         for client in self._clients:
             client.join()
-        shown = [member.get("/internal/cluster/digest") for member in self._cluster.members]
-        return len({(one["index"], one["digest"]) for one in shown}) == 1
+        info = [member.get("/internal/cluster/digest") for member in self._cluster.members]
+        return len({(one["index"], one["digest"]) for one in info}) == 1
 
     def _check_history(self) -> None:
         for client in self._clients:
@@ -219,9 +219,9 @@ def chaos(
 
     The seed determines the number of voters and, unless `members` is given, the number of members.
     """
-    chance = Random(seed)
-    members = members or chance.choice([3, 3, 4, 5, 7])
-    report = Report(seed, members, chance.choice([voters for voters in (3, 5, 7) if voters <= members]))
+    rng = Random(seed)
+    members = members or rng.choice([3, 3, 4, 5, 7])
+    report = Report(seed, members, rng.choice([voters for voters in (3, 5, 7) if voters <= members]))
     directory = Path(tempfile.mkdtemp(prefix="lxdn-chaos-", dir="/tmp"))
     directory.chmod(0o711)
     failed = True

@@ -99,11 +99,11 @@ class Client(threading.Thread):
     def _ask(self, member: Daemon, key: str, kind: Kind, value: str, etag: str) -> str:
         path, body = f"/1.0/profiles/{key}", {"config": {"user.value": value}, "description": "", "devices": {}}
         if kind == "create":
-            status, headers, answer = self._send(member, "POST", "/1.0/profiles", {"name": key, **body})
+            status, headers, response = self._send(member, "POST", "/1.0/profiles", {"name": key, **body})
         elif kind == "update":
-            status, headers, answer = self._send(member, "PUT", path, body, {"If-Match": etag})
+            status, headers, response = self._send(member, "PUT", path, body, {"If-Match": etag})
         elif kind == "delete":
-            status, headers, answer = self._send(member, "DELETE", path)
+            status, headers, response = self._send(member, "DELETE", path)
         else:
             return self._read(member, key, path)
         if status < 300:
@@ -111,20 +111,20 @@ class Client(threading.Thread):
         if "x-lxd-node-stale" in headers:
             raise Refused
         if status == 503:
-            raise Refused if "othing was changed" in answer["error"] else OutcomeUnknown
-        if answer["error"] == "The profile already exists":  # LXD's 400
+            raise Refused if "othing was changed" in response["error"] else OutcomeUnknown
+        if response["error"] == "The profile already exists":  # LXD's 400
             return "exists"
         if status not in _RESULTS:
-            raise AssertionError(f"{kind} {key} through {member.name}: {status} {answer['error']}")
+            raise AssertionError(f"{kind} {key} through {member.name}: {status} {response['error']}")
         return _RESULTS[status]
 
     def _read(self, member: Daemon, key: str, path: str) -> str:
-        status, headers, answer = self._send(member, "GET", path)
+        status, headers, response = self._send(member, "GET", path)
         if "x-lxd-node-stale" in headers or status == 503:
             raise Refused
         if status == 404:
             return ABSENT
-        value: str = answer["metadata"]["config"]["user.value"]
+        value: str = response["metadata"]["config"]["user.value"]
         self._known[key] = (value, headers["etag"])
         return value
 
@@ -142,9 +142,9 @@ class Client(threading.Thread):
             self._connections[member.name] = connection
         try:
             connection.request(method, path, None if body is None else json.dumps(body), headers or {})
-            answer = connection.getresponse()
-            data = answer.read()
+            response = connection.getresponse()
+            data = response.read()
         except (OSError, HTTPException) as error:
             connection.close()
             raise OutcomeUnknown from error
-        return answer.status, {name.lower(): text for name, text in answer.getheaders()}, json.loads(data)
+        return response.status, {name.lower(): text for name, text in response.getheaders()}, json.loads(data)

@@ -225,8 +225,8 @@ class CrashFixture:
 
     def delete_published_image(self) -> None:
         """Delete the published image."""
-        [found] = [one for one in self.server.get("/1.0/images?recursion=1") if one["properties"] == {"a": "b"}]
-        self.server.delete(f"/1.0/images/{found['fingerprint']}")
+        [result] = [one for one in self.server.get("/1.0/images?recursion=1") if one["properties"] == {"a": "b"}]
+        self.server.delete(f"/1.0/images/{result['fingerprint']}")
 
     def export(self) -> None:
         """Export a backup into `tarball` and delete the container."""
@@ -259,15 +259,15 @@ class CrashFixture:
 
     def record(self) -> list[CrashPoint]:
         """Run each operation in turn and return its crash points."""
-        found = []
+        result = []
         for name, work in self.works.items():
             self._begin(work)
             with record_lines(self.server) as lines:
                 work.act(self)
-            found += [CrashPoint(name, "host", line) for line in lines]
+            result += [CrashPoint(name, "host", line) for line in lines]
             self._check_usable()
             self._undo()
-        return found
+        return result
 
     def die(self, death: CrashPoint) -> bool:
         """Exercise a crash point and return whether the daemon crashed.

@@ -77,14 +77,14 @@ class MembershipFixture:
 
     def record(self) -> list[CrashPoint]:
         """Return all crash points, alternating join and removal, the guest's before the contacted member's."""
-        found: dict[str, list[CrashPoint]] = {}
+        result: dict[str, list[CrashPoint]] = {}
         for what in (JOIN, REMOVAL):
             host = self.host()
             with record_lines(self.guest) as own, record_lines(host) as other:
                 self.act(what, host)
             lines = [("guest", line) for line in own] + [("host", line) for line in other]
-            found[what] = [CrashPoint(what, who, line) for who, line in lines]
-        return [death for death in chain(*zip_longest(*found.values())) if death is not None]
+            result[what] = [CrashPoint(what, who, line) for who, line in lines]
+        return [death for death in chain(*zip_longest(*result.values())) if death is not None]
 
     def host(self) -> Daemon:
         """Return the member to send requests to: the leader, unless that is the guest."""
@@ -173,28 +173,28 @@ def _is_settled(member: Daemon, names: set[str]) -> bool:
     listed = {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
     trusted = {one["name"] for one in status["members"] if one["phase"] == "member"}
     voters, learners = set(status["raft"]["voters"]), set(status["raft"]["learners"])
-    found = listed, trusted, voters | learners, len(voters)
-    assert found == (names, names, names, (len(names) - 1) | 1), f"listed, trusted, in Raft, voters: {found}"
+    result = listed, trusted, voters | learners, len(voters)
+    assert result == (names, names, names, (len(names) - 1) | 1), f"listed, trusted, in Raft, voters: {result}"
     return True
 
 
 def _digests_match(members: Sequence[Daemon]) -> bool:
-    shown = [member.get("/internal/cluster/digest") for member in members]
-    return all(one == shown[0] for one in shown)
+    info = [member.get("/internal/cluster/digest") for member in members]
+    return all(one == info[0] for one in info)
 
 
 def _can_forward(member: Daemon, other: Daemon) -> bool:
     """Return whether `member` can forward an authenticated request to `other`."""
-    shown = member.get(f"/1.0?target={other.name}")
-    return bool(shown["environment"]["server_name"] == other.name)
+    info = member.get(f"/1.0?target={other.name}")
+    return bool(info["environment"]["server_name"] == other.name)
 
 
 def _is_untrusted(guest: Daemon, member: Daemon) -> bool:
     """Return whether `member` treats the guest's certificate as untrusted."""
     assert guest.host is not None
     pair = ("--cert", str(guest.directory / "server.crt"), "--key", str(guest.directory / "server.key"))
-    shown = run(*guest.host.enter, "curl", "--silent", "--insecure", *pair, f"https://{member.address}/1.0")
-    return bool(json.loads(shown)["metadata"]["auth"] == "untrusted")
+    info = run(*guest.host.enter, "curl", "--silent", "--insecure", *pair, f"https://{member.address}/1.0")
+    return bool(json.loads(info)["metadata"]["auth"] == "untrusted")
 
 
 @contextmanager

@@ -116,9 +116,9 @@ class Outage:
         yield from self._on_the_host()
         volumes = [volume for pool in (*self._pools, OTHER_POOL) for volume in list_volumes(server, pool)]
         for case, is_done in cases.items():
-            found = {volume: self._mark(volume) for volume in volumes if f" {case}-" in volume}
-            if found != case.operation.after and (is_done or found != case.operation.before):
-                yield f"{case}, {'acknowledged' if is_done else 'under way'}, has left {found}"
+            result = {volume: self._mark(volume) for volume in volumes if f" {case}-" in volume}
+            if result != case.operation.after and (is_done or result != case.operation.before):
+                yield f"{case}, {'acknowledged' if is_done else 'under way'}, has left {result}"
         for pool in self._pools:
             # Fails unless the container is running.
             server.put(f"{_running(pool)}/state", {"action": "stop", "force": True})

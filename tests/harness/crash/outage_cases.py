@@ -92,8 +92,8 @@ class Case:
 
 def list_volumes(server: Daemon, pool: str) -> list[str]:
     """Return `POOL KIND NAME` for each volume in a pool, except image volumes."""
-    found = server.get(f"/1.0/storage-pools/{pool}/volumes?recursion=1")
-    return [f"{pool} {one['type']} {one['name']}" for one in found if one["type"] != "image"]
+    result = server.get(f"/1.0/storage-pools/{pool}/volumes?recursion=1")
+    return [f"{pool} {one['type']} {one['name']}" for one in result if one["type"] != "image"]
 
 
 def mark_of(server: Daemon, volume: str) -> str:

@@ -79,7 +79,7 @@ class Report:
         """Yield one row per operation with its numbers of lines, crashes and failures."""
         yield f"{'':24}{'lines':>8}{'deaths':>8}{'failures':>10}"
         for what in dict.fromkeys(death.what for death in self.recorded):
-            counts = (sum(one.what == what for one in found) for found in (self.recorded, self.reached, self.failed))
+            counts = (sum(one.what == what for one in result) for result in (self.recorded, self.reached, self.failed))
             lines, deaths, failures = counts
             yield f"{what:24}{lines:8}{deaths:8}{failures:10}"
 

@@ -78,15 +78,17 @@ class PowerLossFixture(CrashFixture):
         self.boot()
 
     def _remove_cgroups(self) -> bool:
-        found = [Path(folder) for top in container_cgroups(self.prefix) for folder, *_ in os.walk(top, topdown=False)]
+        result = [
+            Path(directory) for top in container_cgroups(self.prefix) for directory, *_ in os.walk(top, topdown=False)
+        ]
         for name, text in _THAWED.items():
-            for folder in found:
-                if (folder / name).exists():
-                    (folder / name).write_text(text)
-        for folder in found:
-            _kill(map(int, (folder / "cgroup.procs").read_text().split()))
-        for folder in found:
-            folder.rmdir()
+            for directory in result:
+                if (directory / name).exists():
+                    (directory / name).write_text(text)
+        for directory in result:
+            _kill(map(int, (directory / "cgroup.procs").read_text().split()))
+        for directory in result:
+            directory.rmdir()
         return True
 
 

@@ -38,7 +38,7 @@ def capture_state(server: Daemon, keeper: int, prefix: str) -> StateSnapshot:
         prefix: Name prefix that is unique to the server's containers.
     """
     containers = server.get("/1.0/containers?recursion=2")
-    found = [
+    result = [
         *_api_state(server, containers),
         *_record_counts(server),
         *_files(server.mounted),
@@ -50,7 +50,7 @@ def capture_state(server: Daemon, keeper: int, prefix: str) -> StateSnapshot:
         *_mounts(server.directory, keeper, containers),
         *_processes(server),
     ]
-    return StateSnapshot(map(_normalize, found))
+    return StateSnapshot(map(_normalize, result))
 
 
 def capture_disk_state(server: Daemon, keeper: int) -> StateSnapshot:
@@ -58,9 +58,9 @@ def capture_disk_state(server: Daemon, keeper: int) -> StateSnapshot:
 
     Cached parent snapshots of moves are omitted because they are optional.
     """
-    found = [*_files(server.mounted), *_mounts(server.directory, keeper, []), *_all_subvolumes(server)]
-    found = [line for line in found if "/images/.base." not in line]
-    return StateSnapshot(map(_normalize, [*found, f"unknown {server.get('/internal/cluster/status')['unknown']}"]))
+    result = [*_files(server.mounted), *_mounts(server.directory, keeper, []), *_all_subvolumes(server)]
+    result = [line for line in result if "/images/.base." not in line]
+    return StateSnapshot(map(_normalize, [*result, f"unknown {server.get('/internal/cluster/status')['unknown']}"]))
 
 
 def _normalize(line: str) -> str:
@@ -100,16 +100,16 @@ def _record_counts(server: Daemon) -> Iterator[str]:
 
 def _files(directory: Path) -> Iterator[str]:
     """List the state directory, without rootfs contents and the files that record a container's last stop."""
-    for folder, folders, files in os.walk(directory):
-        here = Path(folder)
-        links = [name for name in folders if (here / name).is_symlink()]
-        for name in (*folders, *files):
+    for subdirectory, directories, files in os.walk(directory):
+        here = Path(subdirectory)
+        links = [name for name in directories if (here / name).is_symlink()]
+        for name in (*directories, *files):
             path = here / name
             if path.match("devices/*/stopped"):
                 continue
             yield f"file {path.relative_to(directory)}" + (f" -> {path.readlink()}" if path.is_symlink() else "")
         passed = ("rootfs", *links, *(_SKIPPED if here == directory else ()))
-        folders[:] = [name for name in folders if name not in passed]
+        directories[:] = [name for name in directories if name not in passed]
     for path in (directory / "networks").glob("*/dnsmasq.hosts/*"):
         yield f"lease {path.name} {path.read_text().strip()}"
 
@@ -127,8 +127,8 @@ def _volumes(pool: Path, containers: list[dict[str, Any]]) -> Iterator[str]:
 
 def _sizes(root: Path) -> str:
     """Count the files and bytes in /bin and /usr. /etc is omitted because the DHCP client may write to it."""
-    found = [path for part in ("bin", "usr") for path in (root / part).rglob("*")]
-    return f"{len(found)} files, {sum(path.lstat().st_size for path in found if not path.is_dir())} bytes"
+    result = [path for part in ("bin", "usr") for path in (root / part).rglob("*")]
+    return f"{len(result)} files, {sum(path.lstat().st_size for path in result if not path.is_dir())} bytes"
 
 
 def _pools(server: Daemon) -> Iterator[str]:

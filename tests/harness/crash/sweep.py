@@ -28,20 +28,20 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="index of the first crash point")
     parser.add_argument("--step", type=int, default=1, help="test every Nth crash point")
     options = parser.parse_args()
-    found: FixtureFactory = membership.open_fixture
+    result: FixtureFactory = membership.open_fixture
     if options.part == "containers":
         kind = partial(PowerLossFixture, at_lines=bool(options.below)) if options.power else CrashFixture
-        found = partial(containers.open_fixture, options.operation, options.driver, kind)
+        result = partial(containers.open_fixture, options.operation, options.driver, kind)
     elif options.part == "moves":
-        found = partial(moves.open_fixture, options.driver)
-    began = time.monotonic()
-    report = sweep_crash_points(found, options.first, options.step, folders=options.below or [""])
+        result = partial(moves.open_fixture, options.driver)
+    started = time.monotonic()
+    report = sweep_crash_points(result, options.first, options.step, folders=options.below or [""])
     for death in report.missed:
         print(f"not run through again: {death}")
     print(*report.table(), sep="\n")
     print(
         f"{len(report.reached)} deaths, {len(report.failed)} after which something did not hold, "
-        f"{len(report.missed)} lines not reached; {time.monotonic() - began:.0f} s"
+        f"{len(report.missed)} lines not reached; {time.monotonic() - started:.0f} s"
     )
     return 1 if report.failed else 0
 

@@ -57,8 +57,8 @@ class FakeCandid(bakery.ThirdPartyCaveatChecker):
                 methods = {"browser-window": {"VisitURL": "/page?", "WaitTokenURL": "/wait"}}
             return 401, {"Code": "interaction required", "Message": "log in", "Info": {"InteractionMethods": methods}}
         context = checkers.AuthContext().with_value("name", name)
-        made = httpbakery.discharge(context, fields, self._key, bakery.ThirdPartyStore(), self)
-        return 200, {"Macaroon": made.to_dict()}
+        created = httpbakery.discharge(context, fields, self._key, bakery.ThirdPartyStore(), self)
+        return 200, {"Macaroon": created.to_dict()}
 
     def check_third_party_caveat(self, ctx: Any, info: Any) -> list[Any]:
         assert info.condition == "is-authenticated-user"
@@ -74,9 +74,9 @@ class FakeCandid(bakery.ThirdPartyCaveatChecker):
     def visit(self, path: str, query: dict[str, str]) -> tuple[int, Any]:
         """Handle a browser visit whose user logs in immediately."""
         self.visited.append(path)
-        answer = self.log_in(query["username"], query["password"])
+        response = self.log_in(query["username"], query["password"])
         self._seen.set()
-        return answer
+        return response
 
     def wait(self) -> tuple[int, Any]:
         """Wait for the browser login and return its token."""
@@ -87,12 +87,12 @@ class FakeCandid(bakery.ThirdPartyCaveatChecker):
 @contextmanager
 def serve(host: Host, users: dict[str, str]) -> Iterator[FakeCandid]:
     """Run the server in a host's network namespace during the block."""
-    made = FakeCandid(f"http://{host.address}:{PORT}", users)
-    server = bind(host, PORT, _handler(made))
+    created = FakeCandid(f"http://{host.address}:{PORT}", users)
+    server = bind(host, PORT, _handler(created))
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))
     thread.start()
     try:
-        yield made
+        yield created
     finally:
         server.shutdown()
         thread.join()

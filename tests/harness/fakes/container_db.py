@@ -36,12 +36,12 @@ class ContainerDatabase(FakeDatabase):
     def remaining_records(self) -> list[object]:
         """Return all container records with their names, references and claims."""
         view = self.view
-        found: list[object] = list(view.raw_records("names", f"default/{KIND}"))
+        result: list[object] = list(view.raw_records("names", f"default/{KIND}"))
         for group in self.state.groups(REFS.name):
-            found += [name for name in view.raw_records(REFS.name, group) if name.startswith("container:")]
+            result += [name for name in view.raw_records(REFS.name, group) if name.startswith("container:")]
         for group in self.state.groups(CLAIMS.name):
-            found += view.raw_records(CLAIMS.name, group)
-        return [*found, *view.raw_records(CONTAINERS.name, ""), *view.raw_records(STATUS.name, "")]
+            result += view.raw_records(CLAIMS.name, group)
+        return [*result, *view.raw_records(CONTAINERS.name, ""), *view.raw_records(STATUS.name, "")]
 
 
 def _make_pools(draft: Tx) -> None:

@@ -17,11 +17,11 @@ class FakeDatabase:
 
     def transact(self, rule: Callable[[Tx], T]) -> T:
         """Run a transaction function, apply its writes and return its result."""
-        draft = Tx(self.state)
-        answer = rule(draft)
-        if not draft.is_empty:
-            self.state = apply(self.state, self.state.index + 1, [draft.transaction("test", "TEST", 1)]).state
-        return answer
+        tx = Tx(self.state)
+        response = rule(tx)
+        if not tx.is_empty:
+            self.state = apply(self.state, self.state.index + 1, [tx.transaction("test", "TEST", 1)]).state
+        return response
 
     @property
     def view(self) -> View:

@@ -69,16 +69,16 @@ def bind(host: Host, port: int, handler: type[BaseHTTPRequestHandler]) -> Thread
 
     A socket stays in the namespace in which it was created, so only a short-lived thread has to enter it.
     """
-    made: list[ThreadingHTTPServer] = []
+    created: list[ThreadingHTTPServer] = []
 
     def enter() -> None:
         netns.setns(host.namespace)
-        made.append(_Server((host.address, port), handler))
+        created.append(_Server((host.address, port), handler))
 
     thread = threading.Thread(target=enter)
     thread.start()
     thread.join()
-    return made[0]
+    return created[0]
 
 
 class _Server(ThreadingHTTPServer):

@@ -74,8 +74,8 @@ class FakeMaas:
         if {op, method} & self.fails:
             raise HttpError(503, "No more IPs available in subnet")
         for pattern, handle in self._handlers(method, op).items():
-            if found := re.fullmatch(pattern, path):
-                return handle(fields, *found.groups())
+            if result := re.fullmatch(pattern, path):
+                return handle(fields, *result.groups())
         raise HttpError(404, "Not Found")
 
     def _check_signature(self, authorization: str) -> None:
@@ -131,8 +131,8 @@ class FakeMaas:
     def _create(self, fields: Fields) -> Any:
         self._check_name(fields["hostname"][0], "")
         id = f"d{next(self._numbers)}"
-        made = {"system_id": id, "interface_set": []}
-        self._devices[id] = made
+        created = {"system_id": id, "interface_set": []}
+        self._devices[id] = created
         try:
             for number, address in enumerate(fields["mac_addresses"]):
                 self._create_interface({"mac_address": [address], "name": [f"eth{number}"]}, id)
@@ -162,39 +162,39 @@ class FakeMaas:
         return self._devices[id]
 
     def _interface(self, id: str, number: str) -> dict[str, Any]:
-        found = [one for one in self._device(id)["interface_set"] if one["id"] == int(number)]
-        if not found:
+        result = [one for one in self._device(id)["interface_set"] if one["id"] == int(number)]
+        if not result:
             raise HttpError(404, "Not Found")
-        interface: dict[str, Any] = found[0]
+        interface: dict[str, Any] = result[0]
         return interface
 
     def _create_interface(self, fields: Fields, id: str) -> Any:
-        made: dict[str, Any] = {"id": next(self._numbers), "links": [], "vlan": None, "name": "", "mac_address": ""}
-        self._device(id)["interface_set"].append(made)
+        created: dict[str, Any] = {"id": next(self._numbers), "links": [], "vlan": None, "name": "", "mac_address": ""}
+        self._device(id)["interface_set"].append(created)
         try:
-            return self._change_interface(fields, id, str(made["id"]))
+            return self._change_interface(fields, id, str(created["id"]))
         except HttpError:
-            self._device(id)["interface_set"].remove(made)
+            self._device(id)["interface_set"].remove(created)
             raise
 
     def _change_interface(self, fields: Fields, id: str, number: str) -> Any:
-        found, [name], [address] = self._interface(id, number), fields["name"], fields["mac_address"]
-        others = [one for device in self._devices.values() for one in device["interface_set"] if one is not found]
+        result, [name], [address] = self._interface(id, number), fields["name"], fields["mac_address"]
+        others = [one for device in self._devices.values() for one in device["interface_set"] if one is not result]
         if any(one["mac_address"] == address for one in others):
             raise HttpError(400, '{"mac_address": ["This MAC address is already in use."]}')
-        if any(one["name"] == name for one in self._device(id)["interface_set"] if one is not found):
+        if any(one["name"] == name for one in self._device(id)["interface_set"] if one is not result):
             raise HttpError(400, '{"name": ["Interface with this name exists."]}')
-        vlan = {"id": int(fields["vlan"][0])} if "vlan" in fields else found["vlan"]
-        found.update(name=name, mac_address=address, vlan=vlan)
-        return found
+        vlan = {"id": int(fields["vlan"][0])} if "vlan" in fields else result["vlan"]
+        result.update(name=name, mac_address=address, vlan=vlan)
+        return result
 
     def _delete_interface(self, _fields: Fields, id: str, number: str) -> None:
         self._device(id)["interface_set"].remove(self._interface(id, number))
 
     def _link(self, fields: Fields, id: str, number: str) -> Any:
-        found = self._interface(id, number)
+        result = self._interface(id, number)
         subnet = next(one for one in self.subnets if one["id"] == int(fields["subnet"][0]))
-        if found["vlan"] != subnet["vlan"] or fields["mode"] != ["STATIC"]:
+        if result["vlan"] != subnet["vlan"] or fields["mode"] != ["STATIC"]:
             raise HttpError(400, '{"subnet": ["Select a valid choice."]}')
         network = ipaddress.ip_network(str(subnet["cidr"]))
         taken = {
@@ -207,13 +207,13 @@ class FakeMaas:
         address = fields["ip_address"][0] if "ip_address" in fields else next(free)
         if address in taken or ipaddress.ip_address(address) not in network:
             raise HttpError(400, '{"ip_address": ["IP address is already in use."]}')
-        found["links"].append({"id": next(self._numbers), "mode": "static", "ip_address": address, "subnet": subnet})
-        return found
+        result["links"].append({"id": next(self._numbers), "mode": "static", "ip_address": address, "subnet": subnet})
+        return result
 
     def _unlink(self, fields: Fields, id: str, number: str) -> Any:
-        found = self._interface(id, number)
-        found["links"] = [link for link in found["links"] if link["id"] != int(fields["id"][0])]
-        return found
+        result = self._interface(id, number)
+        result["links"] = [link for link in result["links"] if link["id"] != int(fields["id"][0])]
+        return result
 
 
 @contextmanager
@@ -241,10 +241,10 @@ def _handler(maas: FakeMaas) -> type[BaseHTTPRequestHandler]:
             path = url.path.removeprefix("/MAAS/api/2.0/")
             try:
                 with lock:
-                    found = maas.handle(
+                    result = maas.handle(
                         self.command, path, self.headers["Authorization"], parse_qs(url.query) | parse_qs(body)
                     )
-                status, text = (200, maas.body_override or json.dumps(found)) if found is not None else (204, "")
+                status, text = (200, maas.body_override or json.dumps(result)) if result is not None else (204, "")
             except HttpError as refusal:
                 status, text = refusal.args
             self.send_response(status)

@@ -29,5 +29,5 @@ class Side:
 
 
 def websocket_pair() -> tuple[Any, Any]:
-    there, back = (cast(Channels, defaultdict(lambda: trio.open_memory_channel[Any](1))) for _ in range(2))
-    return Side(there, back), Side(back, there)
+    present, back = (cast(Channels, defaultdict(lambda: trio.open_memory_channel[Any](1))) for _ in range(2))
+    return Side(present, back), Side(back, present)

@@ -71,8 +71,8 @@ class Member:
         writer, other = (SimulatedWorker(world.after, lambda: world.disk_delay(disk), self.wake) for _ in range(2))
         self.workers = [writer, other]
         deliver = self._deliver
-        chance = random.Random(world.rng.random())
-        self.driver = RawNode(self.disk, world.now, chance, writer, other, deliver, world.limits, world.off, copy_until)
+        rng = random.Random(world.rng.random())
+        self.driver = RawNode(self.disk, world.now, rng, writer, other, deliver, world.limits, world.off, copy_until)
         assume_durable(self.driver.journal, world.off)
         self.applied = self.driver.state.index
         world.watch_applies(self)

@@ -23,8 +23,8 @@ CLUSTER = "test"
 def change(log: RaftNode | None, *writes: Put, **fields: object) -> Transaction:
     born = log.state.index if log else 0
     identity = str(uuid.uuid4())
-    made = Transaction(id=identity, born=born, level=1, author="", at=0.0, member=1, request="", writes=writes)
-    return msgspec.structs.replace(made, **fields)
+    created = Transaction(id=identity, born=born, level=1, author="", at=0.0, member=1, request="", writes=writes)
+    return msgspec.structs.replace(created, **fields)
 
 
 def put(name: str, value: bytes = b"value") -> Put:

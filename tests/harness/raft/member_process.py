@@ -51,8 +51,8 @@ async def _serve_client(log: RaftNode, stream: trio.SocketStream) -> None:
             while b"\n" in data:
                 line, data = data.split(b"\n", 1)
                 words = line.decode().split()
-                answer = await (_show(log) if words == ["state"] else _commit(log, *words))
-                await stream.send_all(answer.encode() + b"\n")
+                response = await (_show(log) if words == ["state"] else _commit(log, *words))
+                await stream.send_all(response.encode() + b"\n")
 
 
 async def main(number: int, folder: Path) -> None:

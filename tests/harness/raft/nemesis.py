@@ -87,11 +87,11 @@ class Nemesis:
 
     def _kill_all(self) -> None:
         """Kill all members and restart them at random times, often one of them late."""
-        world, chance = self.world, self.world.rng
-        power, late = chance.random() < 0.7, chance.choice([0, *world.members])
+        world, rng = self.world, self.world.rng
+        power, late = rng.random() < 0.7, rng.choice([0, *world.members])
         for number in list(world.members):
             world.kill(number, power=power)
-            away = chance.uniform(0.05, 1.0) + 2.5 * (number == late)
+            away = rng.uniform(0.05, 1.0) + 2.5 * (number == late)
             world.after(away, lambda number=number: world.start(number))
 
     def _break_link(self) -> None:
@@ -194,15 +194,15 @@ class Nemesis:
 
     def _disturb(self) -> None:
         """Make links drop, duplicate and reorder messages for a while."""
-        chance = self.world.rng
-        noise = Noise(chance.uniform(0, 0.2), chance.uniform(0, 0.2), chance.uniform(0, 0.2))
+        rng = self.world.rng
+        noise = Noise(rng.uniform(0, 0.2), rng.uniform(0, 0.2), rng.uniform(0, 0.2))
         self.world.noise = noise
 
         def calm() -> None:
             if self.world.noise is noise:
                 self.world.noise = QUIET
 
-        self.world.after(chance.uniform(0.3, 3.0), calm)
+        self.world.after(rng.uniform(0.3, 3.0), calm)
 
     def _pause(self) -> None:
         member = self.world.members[self._number()]

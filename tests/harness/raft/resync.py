@@ -64,12 +64,12 @@ class Resync:
             return False
         state = helper.running.state
         known = state.get(membership.TABLE, "", str(self._member.number))
-        found = membership.members_in(state).get(self._member.number)
-        if found is None:
+        result = membership.members_in(state).get(self._member.number)
+        if result is None:
             return False  # The helper's own store is still empty.
-        if found.phase == "removed":
+        if result.phase == "removed":
             return True  # A removed member does not resync.
-        phase = found.phase
+        phase = result.phase
         put = member_put(self._member.number, voter=False, phase="learner" if phase == "member" else phase)
         expects = (Expect(membership.TABLE, "", str(self._member.number), known.revision if known else 0),)
         change = transaction(state, helper.number, writes=(put,), expects=expects)

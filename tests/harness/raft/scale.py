@@ -73,10 +73,10 @@ def _idle(world: Simulation, seconds: float) -> tuple[float, float, float]:
 def _commit(world: Simulation) -> float:
     number = world.rng.choice(list(world.members))
     change = increment_counter(world.members[number].running.state, number, "scale")
-    began = world.now
+    started = world.now
     call = world.propose(number, change)
     assert world.run(5, lambda: bool(call.results)), "the proposal has no result"
-    return (world.now - began) * 1000
+    return (world.now - started) * 1000
 
 
 def _election(world: Simulation) -> float:
@@ -84,10 +84,10 @@ def _election(world: Simulation) -> float:
     leader = world.leader()
     assert leader is not None
     world.kill(leader.number)
-    began = world.now
-    next_one = lambda: (found := world.leader()) is not None and found.running.core.has_committed_in_term  # noqa: E731
+    started = world.now
+    next_one = lambda: (result := world.leader()) is not None and result.running.core.has_committed_in_term  # noqa: E731
     assert world.run(20, next_one), "no new leader was elected"
-    took = (world.now - began) * 1000
+    took = (world.now - started) * 1000
     world.start(leader.number)
     world.run(3)
     return took

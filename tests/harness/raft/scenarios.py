@@ -15,11 +15,11 @@ MAX_VOTERS = 7
 SECONDS = 7.0
 CHUNK = 1024  # Bytes. Small enough that a snapshot transfer outlasts an election.
 
-_OTHERS = ("pre_vote", "aligned", "votes_are_durable", "acks_are_durable", "answer_what_was_compared")
-_MORE = ("own_entries_are_durable", "reads_are_confirmed", "lost_votes_are_demoted", "starts_hear_the_others")
-_COMMITS = ("own_terms_commit", "commit_what_was_compared", "removals_are_committed")
-_SNAPSHOTS = ("who_lacks_the_log_answers", "transfers_go_on", "the_log_waits")
-_DISKS = ("failed_syncs_end", "full_disks_refuse", "starts_renew", "torn_ends_are_cut", "holes_are_torn")
+_OTHERS = ("pre_vote", "aligned", "fsync_before_vote", "fsync_before_ack", "ack_only_matched")
+_MORE = ("fsync_before_commit", "read_index_quorum", "lost_votes_are_demoted", "startup_membership_check")
+_COMMITS = ("commit_current_term_only", "commit_only_matched", "commit_removal_first")
+_SNAPSHOTS = ("reject_missing_prefix", "continue_snapshot_transfer", "retain_log_for_transfer")
+_DISKS = ("halt_on_fsync_failure", "reject_on_full_disk", "starts_renew", "torn_ends_are_cut", "holes_are_torn")
 RULES = (*message_checks.NAMES, *_OTHERS, *_MORE, *_COMMITS, *_SNAPSHOTS, *_DISKS)
 """The names of the safety rules that `off` can disable."""
 

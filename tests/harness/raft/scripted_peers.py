@@ -58,10 +58,10 @@ class ScriptedMember:
         self.worker, self.snapshots = HeldWorker(), HeldWorker()
         self.worker.held = held
         deliver = lambda member, message: self.outbox.append((member, dict(message)))  # noqa: E731
-        chance = random.Random(7)
+        rng = random.Random(7)
         workers = self.worker, self.snapshots
         self.driver = RawNode(
-            self.disk, self.now, chance, *workers, deliver, self.limits, self.off, copy_until=self.copy_until
+            self.disk, self.now, rng, *workers, deliver, self.limits, self.off, copy_until=self.copy_until
         )
         assume_durable(self.driver.journal, self.off)
         self.driver.links_awaited_since -= 60  # Skip the startup grace period.

@@ -225,18 +225,18 @@ class Simulation:
 
     def _arrivals(self, sender: int, to: int) -> list[float]:
         """Return the arrival times of a message: none if it is lost, two if it is duplicated."""
-        noise, chance = self.noise, self.rng
-        arrival = max(self.now + chance.uniform(*self.delay), self._busy_until.get((sender, to), 0.0))
+        noise, rng = self.noise, self.rng
+        arrival = max(self.now + rng.uniform(*self.delay), self._busy_until.get((sender, to), 0.0))
         if noise is QUIET:
             self._busy_until[sender, to] = arrival
             return [arrival]
-        if chance.random() < noise.loss:
+        if rng.random() < noise.loss:
             return []
-        if chance.random() < noise.reorder:  # A delayed message does not block later ones.
-            return [arrival + 20 * chance.uniform(*self.delay)]
+        if rng.random() < noise.reorder:  # A delayed message does not block later ones.
+            return [arrival + 20 * rng.uniform(*self.delay)]
         self._busy_until[sender, to] = arrival
-        again = chance.random() < noise.duplicate
-        return [arrival, arrival + 5 * chance.uniform(*self.delay)] if again else [arrival]
+        again = rng.random() < noise.duplicate
+        return [arrival, arrival + 5 * rng.uniform(*self.delay)] if again else [arrival]
 
     def _arrive(self, sender: int, to: int, generation: int | None, data: bytes) -> None:
         receiver = self.members[to]

@@ -20,8 +20,8 @@ def can_checkpoint(*feature: str) -> bool:
 
 def without_criu() -> dict[str, str]:
     """Return environment variables that hide CRIU from a daemon."""
-    folders = os.environ["PATH"].split(":")
-    return {"PATH": ":".join(folder for folder in folders if not Path(folder, "criu").exists())}
+    directories = os.environ["PATH"].split(":")
+    return {"PATH": ":".join(directory for directory in directories if not Path(directory, "criu").exists())}
 
 
 HAS_CRIU = can_checkpoint()
@@ -78,5 +78,5 @@ class Counter:
         within(30, f"the counter exceeds {number}", lambda: number < self.count())
 
     def status_and_stateful(self) -> tuple[str, bool]:
-        found = self.api.get(self.url)
-        return found["status"], found["stateful"]
+        result = self.api.get(self.url)
+        return result["status"], result["stateful"]

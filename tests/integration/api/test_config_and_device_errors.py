@@ -175,12 +175,12 @@ def test_config_key_errors(server: Daemon, names: dict[str, str], row: ErrorCase
 @pytest.fixture(scope="module")
 def strict(directory: Path) -> Iterator[Daemon]:
     """A server with LXD_UNPRIVILEGED_ONLY set and no pool."""
-    made = Cluster(directory / "u", 1, f"{PREFIX}u", "10.97.0")
-    made[1].extra = {"LXD_UNPRIVILEGED_ONLY": "true"}
+    created = Cluster(directory / "u", 1, f"{PREFIX}u", "10.97.0")
+    created[1].extra = {"LXD_UNPRIVILEGED_ONLY": "true"}
     try:
-        yield made.start()[1]
+        yield created.start()[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_unprivileged_only_server_rejects_privileged_config(strict: Daemon) -> None:

@@ -50,11 +50,11 @@ def names(server: Daemon, image: bytes) -> dict[str, str]:
     server.post(f"{C}/off/snapshots", {"name": "s0"})
     published = server.post(I, {"source": {"type": "snapshot", "name": "off/s0"}, "properties": {"os": "p"}})
     server.put(f"{C}/run/state", {"action": "start"})
-    found = {"image": fingerprint, "published": published["metadata"]["fingerprint"]}
+    result = {"image": fingerprint, "published": published["metadata"]["fingerprint"]}
     for name, command, waits in (("task", "sleep", False), ("socket", "true", True)):
         asked = {"command": [command, "1000"], "wait-for-websocket": waits}
-        found[name] = server.request("POST", f"{C}/run/exec", asked)[1]["location"].rpartition("/")[2]
-    return found
+        result[name] = server.request("POST", f"{C}/run/exec", asked)[1]["location"].rpartition("/")[2]
+    return result
 
 
 def source(code: int, words: str, **fields: Any) -> ErrorCase:

@@ -20,16 +20,16 @@ def other(cluster: Cluster) -> Daemon:
 def test_lifecycle_through_instances_endpoint(cluster: Cluster, other: Daemon, cluster_fingerprint: str) -> None:
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     body = {"name": "i1", "type": "container", "source": source, "start": True, "devices": {"x": DEVICE}}
-    made: Any = other.post("/1.0/instances?target=m1&project=default", body)
-    assert made["resources"] == {"containers": ["/1.0/containers/i1"], "instances": ["/1.0/instances/i1"]}
-    shown = other.get("/1.0/instances/i1?recursion=1")
-    assert (shown["type"], shown["status"], shown["location"]) == ("container", "Running", "m1")
-    assert shown["devices"]["x"]["user.managed-by"] == "terraform"
+    created: Any = other.post("/1.0/instances?target=m1&project=default", body)
+    assert created["resources"] == {"containers": ["/1.0/containers/i1"], "instances": ["/1.0/instances/i1"]}
+    info = other.get("/1.0/instances/i1?recursion=1")
+    assert (info["type"], info["status"], info["location"]) == ("container", "Running", "m1")
+    assert info["devices"]["x"]["user.managed-by"] == "terraform"
     assert "/1.0/instances/i1" in other.get("/1.0/instances?instance-type=container&all-projects=true")
     assert "/1.0/containers/i1" in other.get("/1.0/containers")
     assert other.get("/1.0/instances?instance-type=virtual-machine") == []
-    made = other.post("/1.0/instances/i1/snapshots", {})
-    assert made["resources"]["instances_snapshots"] == ["/1.0/instances/i1/snapshots/snap0"]
+    created = other.post("/1.0/instances/i1/snapshots", {})
+    assert created["resources"]["instances_snapshots"] == ["/1.0/instances/i1/snapshots/snap0"]
     assert other.get("/1.0/instances/i1/snapshots") == ["/1.0/instances/i1/snapshots/snap0"]
     assert "/1.0/instances/i1/logs/lxc.log" in other.get("/1.0/instances/i1/logs")
     other.call("POST", "/1.0/instances/i1/files?path=/root/x", b"text")
@@ -84,7 +84,7 @@ def test_forwarded_get_may_have_body(cluster: Cluster, cluster_fingerprint: str)
             connection.request(method, path, json.dumps(body))
             return json.loads(connection.getresponse().read())
 
-        made = ask("POST", "/1.0/instances?target=m1", {"name": "i2", "source": source})
-        assert ask("GET", f"{made['operation']}/wait")["metadata"]["status"] == "Success"
+        created = ask("POST", "/1.0/instances?target=m1", {"name": "i2", "source": source})
+        assert ask("GET", f"{created['operation']}/wait")["metadata"]["status"] == "Success"
         assert ask("GET", "/1.0/instances/i2/state")["metadata"]["status"] == "Stopped"
     cluster[1].delete("/1.0/instances/i2")

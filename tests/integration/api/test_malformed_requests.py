@@ -86,8 +86,8 @@ def test_malformed_requests_leak_no_python_errors(odd: Daemon, route: Route) -> 
     before = len(odd.output())
     for path, body in requests(route):
         status, _, data = odd.request(method, path, body)
-        if status == 202 and (made := json.loads(data))["metadata"]["class"] == "task":
-            operation = made["operation"]
+        if status == 202 and (created := json.loads(data))["metadata"]["class"] == "task":
+            operation = created["operation"]
             data = json.dumps(odd.get(f"{operation}/wait?timeout=10")["err"]).encode()
         assert not PYTHON_ERRORS.search(data.decode(errors="replace")), (
             status,

@@ -46,10 +46,10 @@ def test_cpu_profile_shows_busy_handler(debugged: Daemon, tmp_path: Path) -> Non
     assert b"list_profiles" in gzip.decompress(data)
     if shutil.which("go"):
         (tmp_path / "profile").write_bytes(data)
-        shown = subprocess.run(
+        info = subprocess.run(
             ["go", "tool", "pprof", "-top", "-cum", tmp_path / "profile"], capture_output=True, check=True
         )
-        assert b"Type: cpu" in shown.stdout and b"list_profiles" in shown.stdout
+        assert b"Type: cpu" in info.stdout and b"list_profiles" in info.stdout
 
 
 def test_heap_task_mutex_and_lag_pages(debugged: Daemon) -> None:

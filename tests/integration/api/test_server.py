@@ -41,8 +41,8 @@ def test_patch_merges_and_put_replaces(server: Daemon) -> None:
     assert server.get("/1.0")["config"] == before
     server.post("/1.0/profiles", {"name": "patched", "description": "kept", "config": {"user.a": "1"}})
     server.patch("/1.0/profiles/patched", {"config": {"user.b": "2"}})
-    shown = server.get("/1.0/profiles/patched")
-    assert (shown["config"], shown["description"]) == ({"user.a": "1", "user.b": "2"}, "kept")
+    info = server.get("/1.0/profiles/patched")
+    assert (info["config"], info["description"]) == ({"user.a": "1", "user.b": "2"}, "kept")
 
 
 @pytest.mark.extension("etag")
@@ -51,18 +51,18 @@ def test_patch_merges_and_put_replaces(server: Daemon) -> None:
 )
 def test_update_with_outdated_etag_is_rejected(server: Daemon, path: str) -> None:
     _status, headers, body = server.request("GET", path)
-    shown = json.loads(body)["metadata"]
+    info = json.loads(body)["metadata"]
     etag = headers["etag"]
-    changed = {**shown, "config": {**shown["config"], "user.etag": "1"}}
+    changed = {**info, "config": {**info["config"], "user.etag": "1"}}
     if path == "/1.0":
-        changed = {"config": {**shown["config"], "core.proxy_http": "http://x"}}
+        changed = {"config": {**info["config"], "core.proxy_http": "http://x"}}
     if path == "/1.0/storage-pools/default":
-        changed = {"config": {**shown["config"], "rsync.bwlimit": "100"}}
+        changed = {"config": {**info["config"], "rsync.bwlimit": "100"}}
     server.call("PUT", path, changed, {"If-Match": etag})
     with pytest.raises(ApiError, match=f"^ETag doesn't match: [0-9a-f]{{64}} vs {etag}$") as refused:
-        server.call("PUT", path, shown, {"If-Match": etag})
+        server.call("PUT", path, info, {"If-Match": etag})
     assert refused.value.code == 412
-    back = {"config": shown["config"]} if path in ("/1.0", "/1.0/storage-pools/default") else shown
+    back = {"config": info["config"]} if path in ("/1.0", "/1.0/storage-pools/default") else info
     server.put(path, back)
 
 
@@ -175,8 +175,8 @@ def test_descriptions_are_stored(server: Daemon) -> None:
         {"name": "described", "description": "a box", "devices": root, "profiles": [], "source": {"type": "none"}},
     )
     for path in ("containers/described", "networks/lxdbr0", "storage-pools/default", "profiles/default"):
-        shown = server.get(f"/1.0/{path}")
-        server.put(f"/1.0/{path}", {**shown, "description": "words of ours"})
+        info = server.get(f"/1.0/{path}")
+        server.put(f"/1.0/{path}", {**info, "description": "words of ours"})
         assert server.get(f"/1.0/{path}")["description"] == "words of ours"
     server.delete("/1.0/containers/described")
 
@@ -198,20 +198,20 @@ def test_profile_used_by_lists_containers(server: Daemon) -> None:
 
 @pytest.mark.extension("resources")
 def test_resources_report_hardware_and_pool_usage(server: Daemon, directory: Path) -> None:
-    found = server.get("/1.0/resources")
+    result = server.get("/1.0/resources")
     lines = Path("/proc/meminfo").read_text().splitlines()
     kernel = {line.split(":")[0]: int(line.split()[1]) * 1024 for line in lines if "kB" in line}
-    assert found["memory"]["total"] == kernel["MemTotal"] > found["memory"]["used"] > 0
-    assert found["cpu"]["total"] == os.cpu_count() == sum(socket["threads"] for socket in found["cpu"]["sockets"])
-    first, known = found["cpu"]["sockets"][0], Path("/proc/cpuinfo").read_text()
+    assert result["memory"]["total"] == kernel["MemTotal"] > result["memory"]["used"] > 0
+    assert result["cpu"]["total"] == os.cpu_count() == sum(socket["threads"] for socket in result["cpu"]["sockets"])
+    first, known = result["cpu"]["sockets"][0], Path("/proc/cpuinfo").read_text()
     assert 0 < first["cores"] <= first["threads"]
     assert f": {first['name']}\n" in known and f": {first['vendor']}\n" in known
-    assert found["pool"] == {"space": {"total": 0}, "inodes": {"used": 0, "total": 0}}
+    assert result["pool"] == {"space": {"total": 0}, "inodes": {"used": 0, "total": 0}}
     pool, disk = server.get("/1.0/storage-pools/default/resources"), os.statvfs(directory)
     assert pool["space"]["total"] == disk.f_blocks * disk.f_frsize > pool["space"]["used"] > 0
     assert pool["inodes"]["total"] == disk.f_files > pool["inodes"]["used"] > 0
-    shown = server.lxc("storage", "info", "default", "--bytes").stdout.decode()
-    assert f'total space: "{pool["space"]["total"]}"' in shown or str(pool["space"]["total"]) in shown
+    info = server.lxc("storage", "info", "default", "--bytes").stdout.decode()
+    assert f'total space: "{pool["space"]["total"]}"' in info or str(pool["space"]["total"]) in info
     with pytest.raises(ApiError, match="No cluster member called 'm9'"):
         server.get("/1.0/resources?target=m9")
 
@@ -224,14 +224,14 @@ def test_changes_and_rejections_are_logged(server: Daemon) -> None:
     lines = [line for line in server.output().splitlines() if "author=unix:0" in line and "/1.0/profiles" in line][-3:]
     done, refused, deleted = lines
     assert "request done" in done and "request='POST /1.0/profiles'" in done and "seconds=" in done
-    assert "request refused" in refused and "status=400" in refused and "why=" in refused
+    assert "request refused" in refused and "status=400" in refused and "reason=" in refused
     assert "request='DELETE /1.0/profiles/told'" in deleted
 
 
 def test_operations_have_descriptions(server: Daemon) -> None:
-    made = server.call("POST", "/1.0/containers", {"name": "worked", "source": {"type": "none"}})
-    assert made["description"] == "Creating container"
-    assert made["resources"]["containers"] == ["/1.0/containers/worked"]
+    created = server.call("POST", "/1.0/containers", {"name": "worked", "source": {"type": "none"}})
+    assert created["description"] == "Creating container"
+    assert created["resources"]["containers"] == ["/1.0/containers/worked"]
     assert server.post("/1.0/containers/worked", {"name": "worked2"})["description"] == "Renaming container"
     assert server.delete("/1.0/containers/worked2")["description"] == "Deleting container"
 
@@ -278,10 +278,10 @@ def test_invalid_input_returns_error_and_changes_nothing(
     server: Daemon, method: str, path: str, body: object, code: int, words: str
 ) -> None:
     before = server.get("/1.0/profiles?recursion=1"), server.get("/1.0")["config"]
-    status, headers, answer = server.request(method, path, body)
+    status, headers, response = server.request(method, path, body)
     assert status == code
     if method != "HEAD":
-        envelope = json.loads(answer)
+        envelope = json.loads(response)
         assert envelope["type"] == "error" and envelope["error_code"] == code
         assert envelope["error"] if not words else envelope["error"] == words
         assert "Traceback" not in envelope["error"]

@@ -27,10 +27,10 @@ __all__ = ["candid"]
 
 def log_in(member: Daemon, candid: FakeCandid, name: str) -> str:
     """Log in at a member and return the resulting Cookie header."""
-    status, answer = ask(member, "/1.0")
-    assert (status, answer["Code"]) == (401, "macaroon discharge required")
+    status, response = ask(member, "/1.0")
+    assert (status, response["Code"]) == (401, "macaroon discharge required")
     candid.log_in(name, candid.users[name])
-    return cookie(discharged(candid, answer, f"token of {name}"))
+    return cookie(discharged(candid, response, f"token of {name}"))
 
 
 def discharged(candid: FakeCandid, answer: Any, token: str) -> list[Any]:
@@ -44,8 +44,8 @@ def discharged(candid: FakeCandid, answer: Any, token: str) -> list[Any]:
         }
         return bakery.Macaroon.from_dict(candid.discharge(fields)[1]["Macaroon"])
 
-    found: list[Any] = bakery.discharge_all(bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]), get)
-    return found
+    result: list[Any] = bakery.discharge_all(bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]), get)
+    return result
 
 
 def add_remote(member: Daemon, password: str = "secret") -> None:
@@ -88,24 +88,24 @@ def test_login_is_valid_on_all_members_but_not_other_servers(
 ) -> None:
     login = log_in(cluster[1], candid, "alice@example")
     for member in cluster.members:
-        status, shown = ask(member, "/1.0", login)
-        assert (status, shown["metadata"]["auth"]) == (200, "trusted")
-        assert shown["metadata"]["auth_methods"] == ["tls", "candid"]
+        status, info = ask(member, "/1.0", login)
+        assert (status, info["metadata"]["auth"]) == (200, "trusted")
+        assert info["metadata"]["auth_methods"] == ["tls", "candid"]
     configure(server, **{"candid.api.url": candid.url, "candid.api.key": candid.public_key})
     assert ask(server, "/1.0", login)[0] == 401
     configure(server, **dict.fromkeys(KEYS, ""))
     assert ask(server, "/1.0", login)[0] == 403
-    [shown] = [line for line in cluster[1].command("store", "dump").stdout.splitlines() if b"candid.secret" in line]
-    assert json.loads(shown)["value"] == "(hidden)"
+    [info] = [line for line in cluster[1].command("store", "dump").stdout.splitlines() if b"candid.secret" in line]
+    assert json.loads(info)["value"] == "(hidden)"
 
 
 def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tmp_path: Path) -> None:
     pair = generate()
     save(tmp_path, "client", pair)
     cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
-    shown = ["--cert", str(tmp_path / "client.crt"), "--key", str(tmp_path / "client.key")]
+    info = ["--cert", str(tmp_path / "client.crt"), "--key", str(tmp_path / "client.key")]
     for member in cluster.members:
-        words = [*host_of(member).enter, "curl", "-sk", *shown, f"https://{member.address}/1.0"]
+        words = [*host_of(member).enter, "curl", "-sk", *info, f"https://{member.address}/1.0"]
         assert json.loads(run(*words))["metadata"]["auth"] == "trusted"
         assert json.loads(run(*words, "-H", "Bakery-Protocol-Version: 3"))["metadata"]["auth"] == "untrusted"
     cluster[1].delete(f"/1.0/certificates/{pair.fingerprint}")
@@ -114,8 +114,8 @@ def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tm
 def test_legacy_macaroon_endpoint_fetches_public_key(server: Daemon) -> None:
     with fake_candid.serve(Host(host_of(server).namespace, "127.0.0.1"), USERS) as near:
         configure(server, **{"core.macaroon.endpoint": near.url})
-        status, shown = ask(server, "/1.0", log_in(server, near, "eve@elsewhere"))
-        assert (status, shown["metadata"]["auth_methods"]) == (200, ["tls", "candid", "macaroons"])
+        status, info = ask(server, "/1.0", log_in(server, near, "eve@elsewhere"))
+        assert (status, info["metadata"]["auth_methods"]) == (200, ["tls", "candid", "macaroons"])
     configure(server, **dict.fromkeys(KEYS, ""))
 
 
@@ -127,15 +127,15 @@ def test_invalid_bakery_version_still_gets_challenge(cluster: Cluster, candid: F
 
 
 def test_undischarged_or_forged_macaroon_is_rejected(cluster: Cluster, candid: FakeCandid) -> None:
-    _status, answer = ask(cluster[1], "/1.0")
-    undischarged = cookie([bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]).macaroon])
+    _status, response = ask(cluster[1], "/1.0")
+    undischarged = cookie([bakery.Macaroon.from_dict(response["Info"]["Macaroon"]).macaroon])
     for header in (undischarged, "Cookie: macaroon-auth=e30=", "Cookie: macaroon-auth=W1tbMV1dXQ==", "Macaroons: x"):
         for method in ("GET", "POST"):
             assert ask(cluster[2], "/1.0/containers", header, method=method)[0] == 401
-    status, shown = ask(cluster[1], "/1.0", "X-LXD-authenticated;")
-    assert status == 401 or shown["metadata"]["auth"] == "untrusted"
+    status, info = ask(cluster[1], "/1.0", "X-LXD-authenticated;")
+    assert status == 401 or info["metadata"]["auth"] == "untrusted"
     candid.log_in("eve@elsewhere", "guess")
-    eve = discharged(candid, answer, "token of eve@elsewhere")
+    eve = discharged(candid, response, "token of eve@elsewhere")
     eve[0].add_first_party_caveat("declared username alice@example")
     assert ask(cluster[1], "/1.0", cookie(eve))[0] == 401
 
@@ -144,10 +144,10 @@ def test_undischarged_or_forged_macaroon_is_rejected(cluster: Cluster, candid: F
 def test_domains_and_expiry_are_enforced(cluster: Cluster, candid: FakeCandid) -> None:
     configure(cluster[1], **{"candid.domains": "example, other", "candid.expiry": "6"})
     assert ask(cluster[1], "/1.0", log_in(cluster[1], candid, "eve@elsewhere"))[0] == 401
-    login, begun = log_in(cluster[2], candid, "alice@example"), time.monotonic()
+    login, started = log_in(cluster[2], candid, "alice@example"), time.monotonic()
     assert ask(cluster[2], "/1.0", login)[0] == 200
     within(9, "the login expires", lambda: ask(cluster[2], "/1.0", login)[0] == 401)
-    assert time.monotonic() - begun > 4
+    assert time.monotonic() - started > 4
 
 
 def test_candid_config_change_ends_logins_and_event_streams(cluster: Cluster, candid: FakeCandid) -> None:
@@ -172,14 +172,14 @@ def touch(member: Daemon) -> None:
 def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: FakeCandid) -> None:
     # Packets to this address are dropped silently.
     configure(cluster[1], **{"candid.api.url": "https://10.94.0.77", "candid.api.key": ""})
-    begun = time.monotonic()
-    status, answer = ask(cluster[1], "/1.0")
-    assert (status, answer["error_code"]) == (503, 503)
-    assert "https://10.94.0.77" in answer["error"] and "Login is unavailable" in answer["error"]
-    assert time.monotonic() - begun < scaled_timeout(8)
-    begun = time.monotonic()
+    started = time.monotonic()
+    status, response = ask(cluster[1], "/1.0")
+    assert (status, response["error_code"]) == (503, 503)
+    assert "https://10.94.0.77" in response["error"] and "Login is unavailable" in response["error"]
+    assert time.monotonic() - started < scaled_timeout(8)
+    started = time.monotonic()
     assert ask(cluster[1], "/1.0")[0] == 503
-    assert time.monotonic() - begun < scaled_timeout(2)
+    assert time.monotonic() - started < scaled_timeout(2)
 
 
 @pytest.mark.parametrize(
@@ -211,9 +211,9 @@ def test_replaced_candid_server_grants_no_access(server: Daemon) -> None:
         assert former.asked.wait(20)
         key = str(bakery.generate_key().public_key)
         configure(server, **{"candid.api.url": "https://192.0.2.1", "candid.api.key": key})
-        status, answer = asked.result()
+        status, response = asked.result()
         former.log_in("alice@example", "secret")
-        shown = cookie(discharged(former, answer, "token of alice@example")) if status == 401 else "Cookie: none"
-        assert ask(server, "/1.0", shown)[0] == 401
-        assert (status, answer["error"]) == (503, "The login configuration has just changed: try again")
+        info = cookie(discharged(former, response, "token of alice@example")) if status == 401 else "Cookie: none"
+        assert ask(server, "/1.0", info)[0] == 401
+        assert (status, response["error"]) == (503, "The login configuration has just changed: try again")
     configure(server, **dict.fromkeys(KEYS, ""))

@@ -27,18 +27,18 @@ _SHOWN = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], 8443),
 @pytest.fixture(scope="module")
 def three(directory: Path) -> Iterator[Cluster]:
     """A three-member cluster."""
-    made = Cluster(directory / "t", 3, f"lxdk{os.getpid() % 1000}", "10.102.0")
+    created = Cluster(directory / "t", 3, f"lxdk{os.getpid() % 1000}", "10.102.0")
     try:
-        made.start().form(storage_pools=[POOL])
-        within(15, "there are three voters", lambda: all(one["database"] for one in members(made[1])))
-        yield made
+        created.start().form(storage_pools=[POOL])
+        within(15, "there are three voters", lambda: all(one["database"] for one in members(created[1])))
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def members(member: Daemon) -> list[dict[str, object]]:
-    found: list[dict[str, object]] = member.get("/1.0/cluster/members?recursion=1")
-    return found
+    result: list[dict[str, object]] = member.get("/1.0/cluster/members?recursion=1")
+    return result
 
 
 def presented_fingerprint(member: Daemon) -> str:
@@ -105,15 +105,15 @@ def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp
     lost.kill()
     shutil.rmtree(lost.directory / "raft")
     pair = generate()
-    said = three[1].command("cluster", "certificate", *save_pair(tmp_path, pair)).stdout.decode()
-    assert said == "The cluster's certificate was replaced\n"
+    output = three[1].command("cluster", "certificate", *save_pair(tmp_path, pair)).stdout.decode()
+    assert output == "The cluster's certificate was replaced\n"
     lost.start().wait_ready(30)
     wait_all_present(three, pair.fingerprint)
     all_write(three, "after-loss")
     for argv in (["store", "dump"], ["history", "--diff", "--since", "0"]):
-        said = three[1].command(*argv).stdout.decode()
-        assert pair.certificate.splitlines()[1] in said
-        assert pair.key.splitlines()[1] not in said
+        output = three[1].command(*argv).stdout.decode()
+        assert pair.certificate.splitlines()[1] in output
+        assert pair.key.splitlines()[1] not in output
 
 
 @pytest.mark.parametrize("delay", [0.01, 0.03])
@@ -125,7 +125,7 @@ def test_members_agree_after_crash_during_certificate_replacement(three: Cluster
     agreed = within(
         10,
         "all members present the same certificate",
-        lambda: len(found := {presented_fingerprint(one) for one in three.members}) == 1 and found,
+        lambda: len(result := {presented_fingerprint(one) for one in three.members}) == 1 and result,
     ).pop()
     assert agreed in (before, pair.fingerprint)
     wait_all_present(three, agreed)
@@ -257,14 +257,14 @@ def test_crash_during_key_replacement_leaves_old_or_new_key(three: Cluster, dela
 
 
 def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
-    made = Cluster(directory / "old", 2, f"lxde{os.getpid() % 1000}", "10.104.0")
-    first, second = made.members
+    created = Cluster(directory / "old", 2, f"lxde{os.getpid() % 1000}", "10.104.0")
+    first, second = created.members
     for member, days in ((first, -1.5), (second, 9.5)):
         member.directory.mkdir(parents=True)
         keypair.save(member.directory, "server", pair_expiring_in(days))
     try:
-        made.start().form(storage_pools=[POOL])
-        for member in made.members:
+        created.start().form(storage_pools=[POOL])
+        for member in created.members:
             status = member.get("/internal/cluster/status")
             assert status["certificate"] == "expired"
             assert [one["certificate"] for one in status["members"]] == ["valid", "expires in 9 days"]
@@ -272,19 +272,19 @@ def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
             assert "a certificate must be replaced" in member.output()
         first.kill()
         first.start().wait_ready(30)
-        all_write(made, "old")
+        all_write(created, "old")
         good = generate()
         second.put("/1.0/cluster/certificate", body(good))
-        wait_all_present(made, good.fingerprint)
+        wait_all_present(created, good.fingerprint)
         assert first.get("/internal/cluster/status")["certificate"] == "valid"
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_standalone_presents_server_and_joiner_cluster_certificate(directory: Path, tmp_path: Path) -> None:
-    made = Cluster(directory / "late", 2, f"lxdl{os.getpid() % 1000}", "10.105.0")
+    created = Cluster(directory / "late", 2, f"lxdl{os.getpid() % 1000}", "10.105.0")
     try:
-        first, joiner = made.start().members
+        first, joiner = created.start().members
         first.patch("/1.0", {"config": {"core.https_address": first.address, "core.trust_password": PASSWORD}})
         own, pair = generate(), generate()
         with pytest.raises(ApiError, match="lxd-node certificate. to replace its own"):
@@ -298,11 +298,11 @@ def test_standalone_presents_server_and_joiner_cluster_certificate(directory: Pa
         first.post("/1.0/storage-pools", POOL)
         first.put("/1.0/cluster", {"enabled": True, "server_name": "m1"})
         first.put("/1.0/cluster/certificate", body(pair))
-        made.join(joiner)
-        wait_all_present(made, pair.fingerprint)
-        all_write(made, "late")
+        created.join(joiner)
+        wait_all_present(created, pair.fingerprint)
+        all_write(created, "late")
     finally:
-        made.stop()
+        created.stop()
 
 
 _HANG_UP = """
@@ -349,10 +349,10 @@ with socket.create_server((sys.argv[1], 8443)) as listening:
 
 
 def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: Path) -> None:
-    made = Cluster(directory / "thief", 3, f"lxdr{os.getpid() % 1000}", "10.106.0")
+    created = Cluster(directory / "thief", 3, f"lxdr{os.getpid() % 1000}", "10.106.0")
     try:
-        made.start().form(storage_pools=[POOL])
-        first, second, thief = made.members
+        created.start().form(storage_pools=[POOL])
+        first, second, thief = created.members
         before = presented_fingerprint(first)
         thief.kill()
         keys = thief.directory
@@ -377,4 +377,4 @@ def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: P
         for member in (first, second):
             within(10, "the member accepts writes", lambda member=member: write(member, {"name": f"by-{member.name}"}))
     finally:
-        made.stop()
+        created.stop()

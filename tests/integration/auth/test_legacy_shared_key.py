@@ -71,19 +71,19 @@ with suppress(OSError):
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A just-upgraded first member, which cannot replace its key because the second is offline."""
-    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "k")
-    first, program = made[1], made[1].program
+    created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "k")
+    first, program = created[1], created[1].program
     first.program = [sys.executable, "-c", OLDER]
     try:
-        made.start().form(storage_pools=[POOL])
-        made[2].terminate()
+        created.start().form(storage_pools=[POOL])
+        created[2].terminate()
         first.terminate()
         first.program = program
         first.start().wait_ready()
         within(10, "m1 has tried to replace its key", lambda: "own key is still the cluster's" in first.output())
-        yield made
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def _auth_of_second(two: Cluster) -> str:
@@ -116,19 +116,19 @@ def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
     The yielded list then receives the script's output.
     """
     argv = [*host_of(two[2]).enter, sys.executable, "-c", _CONNECT + script, two[1].address, str(two[2].directory)]
-    said: list[str] = []
+    output: list[str] = []
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
         assert second.stdout and second.stdout.readline() == "connected\n"
         two[1].delete("/1.0/cluster/members/m2?force=1")
         within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
-        yield said
-        said += second.communicate(timeout=20)[0].split()
+        yield output
+        output += second.communicate(timeout=20)[0].split()
 
 
 def test_request_started_with_revoked_key_is_rejected(two: Cluster) -> None:
-    with _across_the_removal(two, _HELD_BODY) as said:
+    with _across_the_removal(two, _HELD_BODY) as output:
         pass
-    assert said == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
+    assert output == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
 
 
 def test_token_is_revoked_with_key_whatever_requestor_it_names(two: Cluster) -> None:

@@ -115,18 +115,18 @@ cli.main()
 @pytest.fixture
 def half_changed(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Two members and a standalone server. The leader uses a key that is recorded only as pending."""
-    made, pair = Cluster(directory / request.node.name[-8:], 3, PREFIX + "j"), keypair.generate()
-    for member in made.members:
+    created, pair = Cluster(directory / request.node.name[-8:], 3, PREFIX + "j"), keypair.generate()
+    for member in created.members:
         member.program = [sys.executable, "-c", _NO_LAST_STEP]
     try:
-        made.start()[1].bootstrap(storage_pools=[POOL])
-        made.join(made[2])
+        created.start()[1].bootstrap(storage_pools=[POOL])
+        created.join(created[2])
         body = {"certificate": pair.certificate, "key": pair.key}
-        assert made[1].request("PUT", "/internal/certificate", body)[0] == 503
-        assert keypair.load(made[1].directory, "server") == pair
-        yield made
+        assert created[1].request("PUT", "/internal/certificate", body)[0] == 503
+        assert keypair.load(created[1].directory, "server") == pair
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_join_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> None:

@@ -30,14 +30,16 @@ def signer() -> KeyPair:
 @pytest.fixture
 def guarded(directory: Path, signer: KeyPair) -> Iterator[Daemon]:
     """A server whose certificate was issued by the CA."""
-    made = Cluster(directory / "k", 1, PREFIX + "k", "10.99.0")
+    created = Cluster(directory / "k", 1, PREFIX + "k", "10.99.0")
     try:
-        install_pair(made[1].directory, "server", issued(signer, made[1].address.partition(":")[0]), signer)
-        made.start()
-        made[1].patch("/1.0", {"config": {"core.https_address": made[1].address, "core.trust_password": PASSWORD}})
-        yield made[1]
+        install_pair(created[1].directory, "server", issued(signer, created[1].address.partition(":")[0]), signer)
+        created.start()
+        created[1].patch(
+            "/1.0", {"config": {"core.https_address": created[1].address, "core.trust_password": PASSWORD}}
+        )
+        yield created[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.mark.extension("auth_pki")

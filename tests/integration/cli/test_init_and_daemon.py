@@ -16,11 +16,11 @@ pytestmark = pytest.mark.real_exec
 @pytest.fixture
 def servers(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Two uninitialized servers."""
-    made = Cluster(directory / short_name(tmp_path), 2, f"lxdc{os.getpid() % 1000}", "10.97.0")
+    created = Cluster(directory / short_name(tmp_path), 2, f"lxdc{os.getpid() % 1000}", "10.97.0")
     try:
-        yield made.start()
+        yield created.start()
     finally:
-        made.stop()
+        created.stop()
 
 
 def out(member: Daemon, *argv: str, stdin: str = "") -> str:
@@ -29,8 +29,8 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
 
 def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
-    answers = ["y", "alpha", first.address, "n", PASSWORD, PASSWORD]
-    out(first, "init", stdin="\n".join(answers) + "\n")
+    responses = ["y", "alpha", first.address, "n", PASSWORD, PASSWORD]
+    out(first, "init", stdin="\n".join(responses) + "\n")
     assert json.loads(out(first, "cluster", "list", "--format", "json"))[0]["name"] == "alpha"
     assert first.get("/1.0/networks/lxdbr0")["managed"]
 
@@ -63,8 +63,8 @@ def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
 def test_init_auto_succeeds_and_failed_preseed_rolls_back(servers: Cluster) -> None:
     first, second = servers.members
     out(first, "init", "--auto", "--address", first.address, "--trust-password", PASSWORD)
-    shown = first.get("/1.0/profiles/default")["devices"]
-    assert (shown["root"]["pool"], shown["eth0"]["parent"]) == ("default", "lxdbr0")
+    info = first.get("/1.0/profiles/default")["devices"]
+    assert (info["root"]["pool"], info["eth0"]["parent"]) == ("default", "lxdbr0")
     assert first.get("/1.0")["config"]["core.https_address"] == first.address
 
     wanted = {

@@ -17,11 +17,11 @@ BTRFS = "--storage-backend=btrfs"
 
 @pytest.fixture(scope="module")
 def daemon(directory: Path) -> Iterator[Daemon]:
-    made = Cluster(directory / "i", 1, PREFIX + "i", "10.97.0")
+    created = Cluster(directory / "i", 1, PREFIX + "i", "10.97.0")
     try:
-        yield made.start()[1]
+        yield created.start()[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 def _reset(server: Daemon) -> None:

@@ -36,13 +36,13 @@ _EMPTY = {"name": "work", "source": {"type": "none"}}
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A one-member cluster whose storage operations can be paused, and a server to join it."""
-    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "s")
-    made[1].program = [sys.executable, "-c", _WAITING]
+    created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "s")
+    created[1].program = [sys.executable, "-c", _WAITING]
     try:
-        made.start()[1].bootstrap(storage_pools=[POOL], profiles=[ROOT_ALONE])
-        yield made
+        created.start()[1].bootstrap(storage_pools=[POOL], profiles=[ROOT_ALONE])
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @contextmanager
@@ -51,13 +51,13 @@ def _restored(server: Daemon, method: str, path: str, body: object = None) -> It
     flag, waits = Path(f"{server.directory}.hold"), Path(f"{server.directory}.holds")
     flag.touch()
     with ThreadPoolExecutor() as threads:
-        answer = threads.submit(server.call, method, path, body)
+        response = threads.submit(server.call, method, path, body)
         try:
             within(10, "the request is paused", waits.exists)
             backup = server.request("GET", "/internal/cluster/backup")[2]
         finally:
             flag.unlink()
-        answer.result()
+        response.result()
     yield
     server.post("/internal/cluster/restore", backup)
     server.terminate()
@@ -136,23 +136,23 @@ def test_restore_without_database_keeps_certificate_and_is_joinable(two: Cluster
     for lost in ("server.crt", "server.key"):
         (first.directory / lost).unlink()
     first.start().wait_ready()
-    shown = first.get("/1.0")["environment"]["certificate"]
+    info = first.get("/1.0")["environment"]["certificate"]
     first.post("/internal/cluster/restore", backup)
-    within(10, "the server has its own key", lambda: (first.directory / "server.crt").read_text() != shown)
+    within(10, "the server has its own key", lambda: (first.directory / "server.crt").read_text() != info)
     first.terminate()
     first.start().wait_ready()
-    assert first.get("/1.0")["environment"]["certificate"] == shown
+    assert first.get("/1.0")["environment"]["certificate"] == info
     two.join(two[2])
 
 
 def test_members_joined_after_backup_do_not_form_second_cluster(directory: Path) -> None:
-    made = Cluster(directory / "since", 3, PREFIX + "s")
+    created = Cluster(directory / "since", 3, PREFIX + "s")
     try:
-        first, *later = made.start().members
+        first, *later = created.start().members
         first.bootstrap(storage_pools=[POOL])
         backup = first.request("GET", "/internal/cluster/backup")[2]
         for member in later:
-            made.join(member)
+            created.join(member)
         within(15, "there are three voters", lambda: len(first.get("/internal/cluster/status")["raft"]["voters"]) == 3)
         first.post("/internal/cluster/restore", backup)
         within(
@@ -163,4 +163,4 @@ def test_members_joined_after_backup_do_not_form_second_cluster(directory: Path)
         with pytest.raises(ApiError, match="no longer includes this server"):
             later[0].post(_POOLS, {"name": "other", "driver": "dir"})
     finally:
-        made.stop()
+        created.stop()

@@ -42,10 +42,10 @@ def listen(member: Daemon, since: str, count: int) -> list[dict[str, Any]]:
             async with trio.open_nursery() as nursery:
                 path = f"/1.0/events?type=lifecycle&since={since}"
                 socket = await wrap_client_stream(nursery, stream, "lxd", path)
-                heard = [json.loads(await socket.get_message()) for _ in range(count)]
+                received = [json.loads(await socket.get_message()) for _ in range(count)]
                 nursery.cancel_scope.cancel()
         await trio.aclose_forcefully(stream)
-        return heard
+        return received
 
     return trio.run(run)
 
@@ -78,8 +78,8 @@ def test_history_shows_requestor_and_old_and_new_values(cluster: Cluster) -> Non
     (created, changed) = of_profile(rows)
     assert created[0] is None and created[1]["config"] == {"user.a": "1"}
     assert changed[0] == created[1] and changed[1]["config"] == {"user.a": "2"}
-    shown = first.command("history", "--object", "/1.0/profiles/web", "--diff").stdout.decode()
-    assert "    -  user.a: '1'" in shown and "    +  user.a: '2'" in shown
+    info = first.command("history", "--object", "/1.0/profiles/web", "--diff").stdout.decode()
+    assert "    -  user.a: '1'" in info and "    +  user.a: '2'" in info
     assert "unix:0" in first.command("history", "--since", str(rows[0]["index"] - 1), "--limit", "1").stdout.decode()
     assert len(history(first, "--object", "/1.0/profiles/web", "--limit", "1")) == 1
 
@@ -110,8 +110,8 @@ def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: P
 
     def curl(body: object, path: str) -> Any:
         assert cluster[2].host is not None
-        shown = ["--cert", str(tmp_path / "crt"), "--key", str(tmp_path / "key")]
-        command = [*cluster[2].host.enter, "curl", "-sk", *shown, "-d", json.dumps(body), f"{url}/{path}"]
+        info = ["--cert", str(tmp_path / "crt"), "--key", str(tmp_path / "key")]
+        command = [*cluster[2].host.enter, "curl", "-sk", *info, "-d", json.dumps(body), f"{url}/{path}"]
         return json.loads(subprocess.run(command, capture_output=True, timeout=30, check=True).stdout)
 
     assert curl({"type": "client", "password": PASSWORD}, "certificates")["status_code"] == 200
@@ -127,15 +127,15 @@ def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: P
 def test_history_and_dump_hide_secrets(cluster: Cluster) -> None:
     before = newest(cluster[1])
     cluster[1].patch("/1.0", {"config": {"core.trust_password": "very secret", "maas.api.key": "a:b:c"}})
-    shown = cluster[2].command("history", "--since", str(before), "--diff").stdout.decode()
-    assert "settings/cluster/core.trust_password" in shown and "(hidden)" in shown
-    assert "secret" not in shown and "a:b:c" not in shown
+    info = cluster[2].command("history", "--since", str(before), "--diff").stdout.decode()
+    assert "settings/cluster/core.trust_password" in info and "(hidden)" in info
+    assert "secret" not in info and "a:b:c" not in info
     cluster[1].patch("/1.0", {"config": {"core.trust_password": PASSWORD, "maas.api.key": ""}})
     as_rows = ("--since", "0", "--format", "json")
     for command in (("history", *as_rows), ("store", "history", *as_rows), ("store", "dump")):
-        shown = cluster[1].command(*command).stdout.decode()
-        assert "core.trust_password" in shown
-        assert re.search("[0-9a-f]{150}", shown) is None  # no hash, which has 192 digits
+        info = cluster[1].command(*command).stdout.decode()
+        assert "core.trust_password" in info
+        assert re.search("[0-9a-f]{150}", info) is None  # no hash, which has 192 digits
     assert cluster[1].request("GET", "/internal/history/chunks?after=1&until=9")[0] == 403
 
 

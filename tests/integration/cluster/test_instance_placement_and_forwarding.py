@@ -23,9 +23,9 @@ def image_of_first(cluster: Cluster, image: bytes) -> str:
 def names(cluster: Cluster, image_of_first: str, request: pytest.FixtureRequest) -> Iterator[list[str]]:
     """Three container names. The containers are deleted afterwards."""
     stem = request.node.name.removeprefix("test_").replace("_", "-")[:40].rstrip("-")
-    made = [f"{stem}-{number}" for number in (1, 2, 3)]
-    yield made
-    for name in made:
+    created = [f"{stem}-{number}" for number in (1, 2, 3)]
+    yield created
+    for name in created:
         cluster[1].lxc("delete", "--force", name, check=False)
 
 
@@ -87,8 +87,8 @@ def test_forwarding_large_file_uses_little_memory_and_cpu(cluster: Cluster, name
     connection.request("POST", url, (block for _ in range(size >> 20)), {"Content-Length": str(size)})
     assert connection.getresponse().read().startswith(b'{"type":"sync"')
     connection.request("GET", url)
-    answer, received = connection.getresponse(), 0
-    while data := answer.read(1 << 20):
+    response, received = connection.getresponse(), 0
+    while data := response.read(1 << 20):
         assert data == block
         received += len(data)
     connection.close()

@@ -74,14 +74,14 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     is closed. `unsynced` fails the sync of the database exchange. `key-fails` fails the key replacement. `emptied`
     pauses a leaving member.
     """
-    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "j")
-    for member in made.members:
+    created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "j")
+    for member in created.members:
         member.program = [sys.executable, "-c", _PROGRAM]
     try:
-        made.start()[1].bootstrap(storage_pools=[POOL])
-        yield made
+        created.start()[1].bootstrap(storage_pools=[POOL])
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @contextmanager

@@ -19,14 +19,14 @@ ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}
 
 def founded(directory: Path, count: int) -> Iterator[Cluster]:
     """Yield `count` servers, the first of which is a one-member cluster with a pool."""
-    made = Cluster(directory, count, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    created = Cluster(directory, count, f"lxdj{os.getpid() % 1000}", "10.100.0")
     try:
-        made.start()
-        first = made[1]
+        created.start()
+        first = created[1]
         first.bootstrap(storage_pools=[POOL])
-        yield made
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
@@ -78,13 +78,13 @@ def test_member_removes_itself(two: Cluster) -> None:
 
 
 def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path) -> None:
-    made = Cluster(directory / short_name(tmp_path), 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    created = Cluster(directory / short_name(tmp_path), 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
     try:
-        first, _, third = made.start().form().members
+        first, _, third = created.start().form().members
 
         def voters() -> list[int]:
-            found: list[int] = first.get("/internal/cluster/status")["raft"]["voters"]
-            return found
+            result: list[int] = first.get("/internal/cluster/status")["raft"]["voters"]
+            return result
 
         within(15, "all members are voters", lambda: len(voters()) == 3)
         third.kill()
@@ -94,7 +94,7 @@ def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path
         third.start().wait_ready(30)
         within(15, "all members are voters again", lambda: len(voters()) == 3)
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.mark.parametrize("delay", [0.05, 0.15, 0.3])
@@ -127,8 +127,8 @@ def test_member_changes_port_live(two: Cluster) -> None:
     joiner.put("/1.0/cluster", two.join_request(joiner))
     moved = joiner.address.replace(":8443", ":9443")
     joiner.patch("/1.0", {"config": {"core.https_address": moved}})
-    shown = two[1].get("/1.0/cluster/members/m2")
-    assert shown["url"] == f"https://{moved}"
+    info = two[1].get("/1.0/cluster/members/m2")
+    assert info["url"] == f"https://{moved}"
     two[1].kill()
     two[1].start().wait_ready(30)
     within(10, "the members are connected", lambda: not joiner.get("/internal/cluster/status")["missing"])
@@ -138,8 +138,8 @@ def test_member_changes_port_live(two: Cluster) -> None:
 
 def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
     """Regression: a losing request must not delete the cluster key."""
-    made = Cluster(directory / "twice", 2, f"lxdj{os.getpid() % 1000}", "10.100.0")
-    first, wanted = made[1], {"enabled": True, "server_name": "m1"}
+    created = Cluster(directory / "twice", 2, f"lxdj{os.getpid() % 1000}", "10.100.0")
+    first, wanted = created[1], {"enabled": True, "server_name": "m1"}
     refused: list[str] = []
 
     def found() -> None:
@@ -149,7 +149,7 @@ def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
             refused.append(str(error))
 
     try:
-        made.start()
+        created.start()
         first.patch("/1.0", {"config": {"core.https_address": first.address, "core.trust_password": PASSWORD}})
         first.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
         clients = [threading.Thread(target=found) for _ in range(5)]
@@ -158,24 +158,24 @@ def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
         for client in clients:
             client.join()
         assert len(refused) == 4
-        made.join(made[2])
+        created.join(created[2])
         assert names(first) == {"m1", "m2"}
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_event_listener_receives_cluster_events_after_join(two: Cluster) -> None:
     """Otherwise a client that waits for another member's operation would hang."""
     first, joiner = two.members
-    heard = joiner.directory.with_name("heard")
-    with open(heard, "wb") as output:
+    received = joiner.directory.with_name("heard")
+    with open(received, "wb") as output:
         listener = subprocess.Popen(
             [*host_of(joiner).enter, "lxc", "monitor", "--type", "operation"], env=joiner.environment, stdout=output
         )
     try:
         within(10, "the event listener is connected", lambda: _websockets(joiner))
         two.join(joiner)
-        within(10, "the other member's operation events arrive", lambda: _operation(first) in heard.read_text())
+        within(10, "the other member's operation events arrive", lambda: _operation(first) in received.read_text())
     finally:
         listener.kill()
         listener.wait(10)
@@ -183,8 +183,8 @@ def test_event_listener_receives_cluster_events_after_join(two: Cluster) -> None
 
 def _websockets(server: Daemon) -> list[str]:
     """List the established connections to a server's Unix socket."""
-    shown = subprocess.run([*host_of(server).enter, "ss", "-xH"], capture_output=True, text=True, check=True).stdout
-    return [line for line in shown.splitlines() if str(server.socket) in line and "ESTAB" in line]
+    info = subprocess.run([*host_of(server).enter, "ss", "-xH"], capture_output=True, text=True, check=True).stdout
+    return [line for line in info.splitlines() if str(server.socket) in line and "ESTAB" in line]
 
 
 def _operation(member: Daemon) -> str:

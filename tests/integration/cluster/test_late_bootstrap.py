@@ -17,10 +17,10 @@ def test_member_keeps_cluster_key_after_restart(directory: Path, tmp_path: Path)
         for number in range(20):
             two[1].post("/1.0/profiles", {"name": f"p{number}", "config": {"user.text": "x" * 20_000}})
         two.form(storage_pools=[{"name": "default", "driver": "dir"}])
-        shown = two[1].get("/1.0")["environment"]["certificate"]
+        info = two[1].get("/1.0")["environment"]["certificate"]
         two[2].terminate()
         two[2].start().wait_ready()
         assert (two[2].directory / "cluster.key").exists()
-        assert two[2].get("/1.0")["environment"]["certificate"] == shown
+        assert two[2].get("/1.0")["environment"]["certificate"] == info
     finally:
         two.stop()

@@ -23,25 +23,25 @@ def internal_address(member: Daemon) -> str:
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Two servers with a second, internal network. The first is a one-member cluster that uses it."""
-    made = Cluster(directory / short_name(tmp_path), 2, f"lxda{os.getpid() % 1000}", "10.101.0")
+    created = Cluster(directory / short_name(tmp_path), 2, f"lxda{os.getpid() % 1000}", "10.101.0")
     try:
-        made.start()
-        for member in made.members:
+        created.start()
+        for member in created.members:
             address = internal_address(member).removesuffix(":7443")
             run("ip", "-n", host_of(member).namespace, "addr", "add", f"{address}/24", "dev", "eth0")
         wanted = {
             "config": {
-                "core.https_address": made[1].address,
-                "cluster.https_address": internal_address(made[1]),
+                "core.https_address": created[1].address,
+                "cluster.https_address": internal_address(created[1]),
                 "core.trust_password": PASSWORD,
             },
             "cluster": {"enabled": True, "server_name": "m1"},
             "storage_pools": [POOL],
         }
-        made[1].command("init", "--preseed", stdin=json.dumps(wanted).encode())
-        yield made
+        created[1].command("init", "--preseed", stdin=json.dumps(wanted).encode())
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def join(two: Cluster) -> None:

@@ -63,18 +63,18 @@ cli.main()
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three voters with a pool and no network."""
-    made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "l", "10.92.8")
+    created = Cluster(directory / short_name(tmp_path), 3, PREFIX + "l", "10.92.8")
     try:
-        made.start().form(
+        created.start().form(
             storage_pools=[{"name": "default", "driver": "dir"}],
             profiles=[{"name": "default", "devices": {"root": ROOT}}],
         )
         within(
-            15, "there are three voters", lambda: len(made[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
+            15, "there are three voters", lambda: len(created[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
         )
-        yield made
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_removal_is_rolled_back_when_remover_crashes(three: Cluster) -> None:
@@ -130,8 +130,8 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     three[3].terminate()  # This drops the daemon's mounts, as a reboot does.
     disks = three[3].directory / "disks"
     disks.rename(disks.with_name("away"))
-    told = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
-    assert "Dropped from the database (the data stays on disk):\n  container precious of m3\n" in told
+    reported = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
+    assert "Dropped from the database (the data stays on disk):\n  container precious of m3\n" in reported
     three[3].start()
     within(20, "m3 logs the data it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
     words = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'
@@ -215,8 +215,8 @@ def test_containers_created_during_removal_are_not_lost(three: Cluster) -> None:
     is_over.set()
     for client in clients:
         client.join()
-    there = {url.rpartition("/")[2] for url in three[1].get("/1.0/containers")}
-    assert acknowledged and set(acknowledged) <= there
+    present = {url.rpartition("/")[2] for url in three[1].get("/1.0/containers")}
+    assert acknowledged and set(acknowledged) <= present
 
 
 def test_malformed_hello_from_removed_member_is_harmless(three: Cluster) -> None:
@@ -263,11 +263,11 @@ def test_removed_member_cannot_forge_logins(three: Cluster) -> None:
     three[1].patch("/1.0", {"config": {"candid.api.url": "https://192.0.2.1", "candid.api.key": key}})
     assert ask(three[1], "/1.0")[0] == 401
     within(5, "m3 has the secret", lambda: _secrets(three[3]))
-    made = _login(_secrets(three[3])[-1].decode())
-    assert ask(three[1], "/1.0/containers", made)[0] == 200
+    created = _login(_secrets(three[3])[-1].decode())
+    assert ask(three[1], "/1.0/containers", created)[0] == 200
     three[1].delete("/1.0/cluster/members/m3")
     for member in (three[1], three[2]):
-        within(5, "the login is revoked", lambda member=member: ask(member, "/1.0/containers", made)[0] == 401)
+        within(5, "the login is revoked", lambda member=member: ask(member, "/1.0/containers", created)[0] == 401)
 
 
 def _secrets(member: Daemon) -> list[bytes]:

@@ -25,11 +25,11 @@ def profiles(member: Daemon) -> set[str]:
 @pytest.mark.extension("clustering")
 def test_every_member_lists_the_same_members(cluster: Cluster) -> None:
     for member in cluster.members:
-        shown = member.get("/1.0/cluster/members?recursion=1")
-        assert [one["server_name"] for one in shown] == ["m1", "m2", "m3"]
-        assert {one["status"] for one in shown} == {"Online"}
-        assert {one["message"] for one in shown} == {"fully operational"}
-        assert [one["url"] for one in shown] == [f"https://{other.address}" for other in cluster.members]
+        info = member.get("/1.0/cluster/members?recursion=1")
+        assert [one["server_name"] for one in info] == ["m1", "m2", "m3"]
+        assert {one["status"] for one in info} == {"Online"}
+        assert {one["message"] for one in info} == {"fully operational"}
+        assert [one["url"] for one in info] == [f"https://{other.address}" for other in cluster.members]
         environment = member.get("/1.0")["environment"]
         assert (environment["server_clustered"], environment["server_name"]) == (True, member.name)
     within(10, "all three members are voters", lambda: all(roles(cluster[1]).values()))
@@ -37,10 +37,10 @@ def test_every_member_lists_the_same_members(cluster: Cluster) -> None:
 
 @pytest.mark.extension("clustering_join")
 def test_cluster_info_lists_member_specific_config(cluster: Cluster) -> None:
-    shown = cluster[2].get("/1.0/cluster")
-    assert (shown["server_name"], shown["enabled"]) == ("m2", True)
+    info = cluster[2].get("/1.0/cluster")
+    assert (info["server_name"], info["enabled"]) == ("m2", True)
     source = {"entity": "storage-pool", "name": "default", "key": "source", "value": ""}
-    assert source | {"description": '"source" property for storage pool "default"'} in shown["member_config"]
+    assert source | {"description": '"source" property for storage pool "default"'} in info["member_config"]
 
 
 def test_write_is_visible_through_all_members(cluster: Cluster) -> None:
@@ -225,7 +225,7 @@ def test_offline_member_is_detected_within_threshold(cluster: Cluster) -> None:
     watcher = next(member for member in cluster.members if member is not gone)
     gone.kill()
     try:
-        shown = within(
+        info = within(
             8,
             "the member is offline",
             lambda: [
@@ -234,7 +234,7 @@ def test_offline_member_is_detected_within_threshold(cluster: Cluster) -> None:
                 if one["server_name"] == gone.name and one["status"] == "Offline"
             ],
         )
-        assert shown[0]["message"].startswith("no heartbeat since ")
+        assert info[0]["message"].startswith("no heartbeat since ")
     finally:
         gone.start().wait_ready()
         watcher.patch("/1.0", {"config": {"cluster.offline_threshold": ""}})
@@ -265,8 +265,8 @@ def test_without_quorum_reads_are_stale_and_writes_fail_fast(cluster: Cluster) -
 
 def stale(member: Daemon) -> tuple[int, dict[str, str], bytes] | None:
     """List the profiles and return the response if it is marked stale."""
-    answer = member.request("GET", "/1.0/profiles")
-    return answer if "x-lxd-node-stale" in answer[1] else None
+    response = member.request("GET", "/1.0/profiles")
+    return response if "x-lxd-node-stale" in response[1] else None
 
 
 HALF_A_HELLO = """

@@ -25,11 +25,11 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def five(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Five members, three of them voters."""
-    made = Cluster(directory / short_name(tmp_path), 5, f"lxdr{os.getpid() % 1000}", "10.98.0")
+    created = Cluster(directory / short_name(tmp_path), 5, f"lxdr{os.getpid() % 1000}", "10.98.0")
     try:
-        yield made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE])
+        yield created.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE])
     finally:
-        made.stop()
+        created.stop()
 
 
 def profiles(member: Daemon) -> set[str]:
@@ -42,8 +42,8 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
         "there are three voters",
         lambda: sum(one["database"] for one in five[1].get("/1.0/cluster/members?recursion=1")) == 3,
     )
-    shown = five[1].get("/1.0/cluster/members?recursion=1")
-    voters = [member for member, one in zip(five.members, shown, strict=True) if one["database"]]
+    info = five[1].get("/1.0/cluster/members?recursion=1")
+    voters = [member for member, one in zip(five.members, info, strict=True) if one["database"]]
     stale, best = [member for member in five.members if member not in voters]
     five[1].post("/1.0/profiles", {"name": "early"})
     within(5, "the learner has the profile", lambda: "early" in profiles(stale))
@@ -60,8 +60,8 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
     assert f"{best.name} ({best.address}) has a newer Raft log than this member" in refused.stderr.decode()
 
     started = time.monotonic()
-    said = best.command("cluster", "recover", "--yes").stdout.decode()
-    assert f"writable in epoch 2; compared with: {stale.name}" in said
+    output = best.command("cluster", "recover", "--yes").stdout.decode()
+    assert f"writable in epoch 2; compared with: {stale.name}" in output
     best.post("/1.0/profiles", {"name": "after"})
     assert time.monotonic() - started < 10
     assert {"early", "late", "after"} <= profiles(best)
@@ -82,9 +82,9 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
 
 def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_path: Path) -> None:
     """It would have quorum on its own."""
-    made = Cluster(directory / short_name(tmp_path), 2, f"lxdt{os.getpid() % 1000}", "10.96.0")
+    created = Cluster(directory / short_name(tmp_path), 2, f"lxdt{os.getpid() % 1000}", "10.96.0")
     try:
-        old, survivor = made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]).members
+        old, survivor = created.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]).members
         for member in old, survivor:
             name = f"on-{member.name}"
             member.post(f"/1.0/containers?target={member.name}", {"name": name, "source": {"type": "none"}})
@@ -93,8 +93,8 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
         within(5, "the survivor has the profile", lambda: "early" in profiles(survivor))
         old.kill()
         within(10, "quorum is lost", lambda: survivor.get("/internal/cluster/status")["missing"])
-        said = survivor.command("cluster", "recover", stdin=b"n\n", check=False).stdout.decode()
-        assert "  container on-m1 of m1\n  volume default/on-m1 of m1\n" in said and "on-m2" not in said
+        output = survivor.command("cluster", "recover", stdin=b"n\n", check=False).stdout.decode()
+        assert "  container on-m1 of m1\n  volume default/on-m1 of m1\n" in output and "on-m2" not in output
         assert "/1.0/containers/on-m1" in survivor.get("/1.0/containers")
         survivor.command("cluster", "recover", "--yes")
         assert survivor.get("/1.0/containers") == ["/1.0/containers/on-m2"]
@@ -105,17 +105,17 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
         assert refused.value.code == 503 and "early" in profiles(old)
         survivor.post("/1.0/profiles", {"name": "after"})
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_path: Path) -> None:
     """A failing server dies while it is being evacuated, so the received copy is the only one."""
-    made = Cluster(directory / short_name(tmp_path), 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
+    created = Cluster(directory / short_name(tmp_path), 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
     source = "node/instances/moves/manager.py"
     lines = (SOURCES / source).read_text().splitlines()
     last = max(number for number, line in enumerate(lines, 1) if "await self._commit_move(id, request)" in line)
     try:
-        old, survivor = made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]).members
+        old, survivor = created.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]).members
         old.post("/1.0/containers?target=m1", {"name": "precious", "source": {"type": "none"}})
         survivor.terminate()
         enable_tracing(survivor, [source])
@@ -131,7 +131,7 @@ def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_p
         assert b"precious" in survivor.command("adopt", "--yes").stdout
         assert survivor.get("/1.0/containers") == ["/1.0/containers/precious"]
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
@@ -142,8 +142,8 @@ def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
 
 def _halted(five: Cluster) -> tuple[Daemon, Daemon]:
     """Kill the leader and suspend another voter. Returns the suspended and the remaining voter."""
-    shown = within(15, "there are three voters", lambda: _with_three_voters(five))
-    leader, stopped, asked = [member for member, one in zip(five.members, shown, strict=True) if one["database"]]
+    info = within(15, "there are three voters", lambda: _with_three_voters(five))
+    leader, stopped, asked = [member for member, one in zip(five.members, info, strict=True) if one["database"]]
     leader.kill()
     stopped.signal(signal.SIGSTOP)
     within(10, "quorum is lost", lambda: asked.get("/internal/cluster/status")["missing"])
@@ -166,9 +166,9 @@ def test_recovery_aborts_when_quorum_returns(five: Cluster) -> None:
 
 def test_at_most_one_concurrent_recovery_succeeds(five: Cluster) -> None:
     """Both survivors have the same log."""
-    shown = within(15, "there are three voters", lambda: _with_three_voters(five))
+    info = within(15, "there are three voters", lambda: _with_three_voters(five))
     survivors = []
-    for member, one in zip(five.members, shown, strict=True):
+    for member, one in zip(five.members, info, strict=True):
         if one["database"]:
             member.kill()
         else:
@@ -220,15 +220,15 @@ def test_commit_during_recovery_rewrite_is_not_lost(
 
 def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Path, tmp_path: Path) -> None:
     """It was offline when the newer member joined, so its log is shorter."""
-    made = Cluster(directory / short_name(tmp_path), 4, f"lxdn{os.getpid() % 1000}", "10.97.0")
-    members, newer = made.members, made.members[3]
+    created = Cluster(directory / short_name(tmp_path), 4, f"lxdn{os.getpid() % 1000}", "10.97.0")
+    members, newer = created.members, created.members[3]
     try:
-        made.start().members = members[:3]
-        made.form()
-        within(15, "there are three voters", lambda: _with_three_voters(made))
+        created.start().members = members[:3]
+        created.form()
+        within(15, "there are three voters", lambda: _with_three_voters(created))
         members[2].kill()
-        made.join(newer)
-        made[1].post("/1.0/profiles", {"name": "late"})
+        created.join(newer)
+        created[1].post("/1.0/profiles", {"name": "late"})
         within(5, "the newer member has the profile", lambda: "late" in profiles(newer))
         for member in members[:2]:
             member.kill()
@@ -238,27 +238,27 @@ def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Pat
         newer.post("/1.0/profiles", {"name": "after"})
         assert {"late", "after"} <= profiles(newer)
     finally:
-        made.members = members
-        made.stop()
+        created.members = members
+        created.stop()
 
 
 def _with_three_voters(cluster: Cluster) -> list[dict[str, Any]] | None:
-    shown: list[dict[str, Any]] = cluster[1].get("/1.0/cluster/members?recursion=1")
-    return shown if sum(one["database"] for one in shown) == 3 else None
+    info: list[dict[str, Any]] = cluster[1].get("/1.0/cluster/members?recursion=1")
+    return info if sum(one["database"] for one in info) == 3 else None
 
 
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     """A standalone server with a pool, a bridge and the default profile."""
-    made = Cluster(directory / short_name(tmp_path), 1, f"lxdb{os.getpid() % 1000}", "10.99.0")
+    created = Cluster(directory / short_name(tmp_path), 1, f"lxdb{os.getpid() % 1000}", "10.99.0")
     try:
-        member = made.start()[1]
+        member = created.start()[1]
         member.post("/1.0/storage-pools", POOL)
         member.post("/1.0/networks", BRIDGE)
         member.put("/1.0/profiles/default", PROFILE)
         yield member
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_restore_keeps_data_created_after_backup(alone: Daemon, tmp_path: Path) -> None:
@@ -271,8 +271,8 @@ def test_restore_keeps_data_created_after_backup(alone: Daemon, tmp_path: Path) 
     data = alone.directory / "storage-pools/default/containers/new/rootfs/data"
     data.write_text("precious")
 
-    said = alone.command("cluster", "restore", "--yes", str(file)).stdout.decode()
-    assert "in epoch 2" in said
+    output = alone.command("cluster", "restore", "--yes", str(file)).stdout.decode()
+    assert "in epoch 2" in output
     assert alone.get("/1.0/containers") == ["/1.0/containers/old"]
     assert profiles(alone) == {"default"}
     assert data.read_text() == "precious"
@@ -286,16 +286,16 @@ def test_restore_keeps_data_created_after_backup(alone: Daemon, tmp_path: Path) 
 def test_concurrent_restores_are_serialized(alone: Daemon) -> None:
     """All restores stage their new database at the same path."""
     _status, _headers, backup = alone.request("GET", "/internal/cluster/backup")
-    answers: list[int] = []
+    responses: list[int] = []
     clients = [
-        threading.Thread(target=lambda: answers.append(alone.request("POST", "/internal/cluster/restore", backup)[0]))
+        threading.Thread(target=lambda: responses.append(alone.request("POST", "/internal/cluster/restore", backup)[0]))
         for _ in range(4)
     ]
     for client in clients:
         client.start()
     for client in clients:
         client.join()
-    assert answers == [200] * 4
+    assert responses == [200] * 4
     alone.post("/1.0/profiles", {"name": "later"})
     alone.kill()
     alone.start().wait_ready()
@@ -320,16 +320,16 @@ def test_store_verify_and_dump_read_files_directly(alone: Daemon, tmp_path: Path
     file = tmp_path / "documents"
     alone.command("cluster", "backup", str(file))
     for argv in ([], [str(file)]):
-        said = alone.command("store", "verify", *argv).stdout.decode()
-        assert "epoch 1, member 1" in said and "digest " in said
+        output = alone.command("store", "verify", *argv).stdout.decode()
+        assert "epoch 1, member 1" in output and "digest " in output
         rows = [json.loads(line) for line in alone.command("store", "dump", *argv).stdout.splitlines()]
         assert any(row["table"] == "profiles" and row["value"]["name"] == "default" for row in rows)
     damaged = alone.directory.parent / "damaged"
     (damaged / "raft").mkdir(parents=True)
-    for found in (alone.directory / "raft").iterdir():
-        data = bytearray(found.read_bytes())
-        if found.name.startswith("journal-"):
+    for result in (alone.directory / "raft").iterdir():
+        data = bytearray(result.read_bytes())
+        if result.name.startswith("journal-"):
             data[30] ^= 0xFF
-        (damaged / "raft" / found.name).write_bytes(data)
+        (damaged / "raft" / result.name).write_bytes(data)
     refused = alone.command("store", "verify", "--dir", str(damaged), check=False)
     assert refused.returncode == 1 and "damaged" in refused.stderr.decode()

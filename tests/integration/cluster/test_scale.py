@@ -19,24 +19,24 @@ IDLE = 10.0
 
 def founded(directory: Path, count: int) -> Iterator[Cluster]:
     """Yield a cluster whose members start four at a time and join ten at a time."""
-    made = Cluster(directory, count, f"lxdm{os.getpid() % 1000}", "10.102.0")
+    created = Cluster(directory, count, f"lxdm{os.getpid() % 1000}", "10.102.0")
     try:
-        made.switch.down()
-        made.switch.up(count)
+        created.switch.down()
+        created.switch.up(count)
         for start in range(0, count, 4):
-            some = made.members[start : start + 4]
+            some = created.members[start : start + 4]
             for member in some:
                 member.start()
             for member in some:
                 member.wait_ready(60)
-        first = made[1]
+        first = created[1]
         first.bootstrap(storage_pools=[POOL])
         for start in range(1, count, 10):
-            join_at_once(made, made.members[start : start + 10])
+            join_at_once(created, created.members[start : start + 10])
         within(60, "there are three voters", lambda: sum(votes(first)) == 3)
-        yield made
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
@@ -51,8 +51,8 @@ def four(directory: Path) -> Iterator[Cluster]:
 
 def received(member: Daemon) -> int:
     """Return the number of packets received on a member's interface."""
-    shown = subprocess.run([*host_of(member).enter, "cat", "/proc/net/dev"], capture_output=True, check=True).stdout
-    line = next(line for line in shown.decode().splitlines() if "eth0:" in line)
+    info = subprocess.run([*host_of(member).enter, "cat", "/proc/net/dev"], capture_output=True, check=True).stdout
+    line = next(line for line in info.decode().splitlines() if "eth0:" in line)
     return int(line.split(":")[1].split()[1])
 
 

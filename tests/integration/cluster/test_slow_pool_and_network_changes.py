@@ -54,7 +54,7 @@ def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory:
         leader = cluster.leader()
         number = 2 if leader is cluster[3] else 3
         with ThreadPoolExecutor() as threads:
-            answer = threads.submit(cluster[number].post, "/1.0/storage-pools", {"name": "p", "driver": "btrfs"})
+            response = threads.submit(cluster[number].post, "/1.0/storage-pools", {"name": "p", "driver": "btrfs"})
             within(
                 10,
                 "pool creation has begun",
@@ -68,7 +68,7 @@ def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory:
             )
             cluster.switch.heal(number)
             with pytest.raises(ApiError, match="was rolled back"):
-                answer.result()
+                response.result()
     finally:
         cluster.stop()
 
@@ -95,15 +95,15 @@ def test_retry_of_rolled_back_request_fails(server: Daemon) -> None:
 
 def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
     server.post("/1.0/networks", {"name": "twice0", "config": {"ipv4.address": "none", "ipv6.address": "none"}})
-    found = []
+    result = []
     for path, key in ("/1.0/networks/twice0", "user.by"), ("/1.0", "core.https_allowed_origin"):
         id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
         for _ in range(2):
             server.call("PATCH", path, {"config": {key: "first"}}, id)
         server.patch(path, {"config": {key: "later"}})
         server.request("PATCH", path, {"config": {key: "first"}}, id)
-        found.append(server.get(path)["config"][key])
-    assert found == ["later", "later"]
+        result.append(server.get(path)["config"][key])
+    assert result == ["later", "later"]
 
 
 _BUSY = """
@@ -129,12 +129,12 @@ def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
             15, "there are three voters", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
         )
         with ThreadPoolExecutor() as threads:
-            answer = threads.submit(cluster[3].patch, path, {"config": {"dns.domain": "slow"}})
+            response = threads.submit(cluster[3].patch, path, {"config": {"dns.domain": "slow"}})
             time.sleep(4.7)  # The request waits five seconds for the first member.
             cluster.switch.cut(3)
-            with pytest.raises(ApiError) as told:
-                answer.result()
+            with pytest.raises(ApiError) as reported:
+                response.result()
         assert cluster[2].get(path)["config"]["dns.domain"] == "slow"
-        assert "has started" in str(told.value) and "X-LXD-Node-Transaction" not in str(told.value)
+        assert "has started" in str(reported.value) and "X-LXD-Node-Transaction" not in str(reported.value)
     finally:
         cluster.stop()

@@ -24,11 +24,11 @@ HEADERS = {"Content-Type": "application/octet-stream"}
 @pytest.fixture
 def name(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[str]:
     """An empty container on the second member, whose `/mark` contains `first`."""
-    made = request.node.name.removeprefix("test_").replace("_", "-")[:50].rstrip("-")
-    cluster[1].post("/1.0/containers?target=m2", {"name": made, "source": {"type": "none"}})
-    cluster[3].call("POST", f"/1.0/containers/{made}/files?path=/mark", b"first")
-    yield made
-    for one in (made, f"{made}-copy"):
+    created = request.node.name.removeprefix("test_").replace("_", "-")[:50].rstrip("-")
+    cluster[1].post("/1.0/containers?target=m2", {"name": created, "source": {"type": "none"}})
+    cluster[3].call("POST", f"/1.0/containers/{created}/files?path=/mark", b"first")
+    yield created
+    for one in (created, f"{created}-copy"):
         cluster[1].lxc("delete", "--force", one, check=False)
 
 
@@ -41,8 +41,8 @@ def test_snapshots_through_any_member(cluster: Cluster, name: str) -> None:
     first, third = cluster[1], cluster[3]
     first.lxc("snapshot", name, "before")
     third.call("POST", f"/1.0/containers/{name}/files?path=/mark", b"second")
-    shown = third.get(f"/1.0/containers/{name}/snapshots?recursion=1")
-    assert [one["name"] for one in shown] == [f"{name}/before"]
+    info = third.get(f"/1.0/containers/{name}/snapshots?recursion=1")
+    assert [one["name"] for one in info] == [f"{name}/before"]
     assert (cluster[2].directory / f"storage-pools/default/snapshots/{name}/before/rootfs/mark").exists()
     third.lxc("restore", name, "before")
     assert mark(cluster, name) == "first"
@@ -189,12 +189,12 @@ def test_restore_of_other_members_container_is_not_completed(cluster: Cluster, n
     former.lxc("snapshot", name, "before")
     former.patch(path, {"description": "after the snapshot"})
     _die_in_a_restore(former, name)
-    places = [f"storage-pools/default/{folder}/{name}" for folder in ("containers", "snapshots")]
+    places = [f"storage-pools/default/{directory}/{name}" for directory in ("containers", "snapshots")]
     for place in places:
         shutil.copytree(cluster[2].directory / place, former.directory / place)
     (file := former.directory / places[0] / "rootfs/mark").write_text("newer")
     former.start().wait_ready()
-    found = file.read_text(), former.get(path)["description"]
+    result = file.read_text(), former.get(path)["description"]
     for place in places:
         shutil.rmtree(former.directory / place)
-    assert found == ("newer", "after the snapshot")
+    assert result == ("newer", "after the snapshot")

@@ -17,14 +17,14 @@ _NUMBERS = count()
 @pytest.fixture
 def four(directory: Path) -> Iterator[Cluster]:
     """Three members and a server to join them."""
-    made = Cluster(directory / f"u{next(_NUMBERS)}", 4, PREFIX + "u")
+    created = Cluster(directory / f"u{next(_NUMBERS)}", 4, PREFIX + "u")
     try:
-        made.start()[1].bootstrap()
-        made.join(made[2])
-        made.join(made[3])
-        yield made
+        created.start()[1].bootstrap()
+        created.join(created[2])
+        created.join(created[3])
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def let_lead(four: Cluster, new: Daemon) -> None:

@@ -42,24 +42,24 @@ def coming(directory: Path) -> Path:
 
 def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
     """Yield servers of one version, the first three of which are the voters of a cluster."""
-    made = Cluster(directory, members, f"lxdv{os.getpid() % 1000}", "10.101.0")
-    for member in made.members:
+    created = Cluster(directory, members, f"lxdv{os.getpid() % 1000}", "10.101.0")
+    for member in created.members:
         use(member, source)
-    first, *others = made.members[:3]
+    first, *others = created.members[:3]
     wanted = {
         "config": {"core.https_address": first.address, "core.trust_password": PASSWORD},
         "cluster": {"enabled": True, "server_name": first.name},
         "storage_pools": [POOL],
     }
     try:
-        made.start()
+        created.start()
         first.command("init", "--preseed", stdin=json.dumps(wanted).encode())
         for member in others:
-            made.join(member)
+            created.join(member)
         within(15, "all members are voters", lambda: all(one["database"] for one in shown(first).values()))
-        yield made
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
@@ -71,9 +71,9 @@ def old_three(directory: Path, released: Path) -> Iterator[Cluster]:
 @pytest.fixture
 def mixed(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members, of which the first has been upgraded."""
-    for made in founded(directory / short_name(tmp_path), released, 3):
-        change_to(ROOT, made[1])
-        yield made
+    for created in founded(directory / short_name(tmp_path), released, 3):
+        change_to(ROOT, created[1])
+        yield created
 
 
 @pytest.fixture(scope="module")
@@ -109,8 +109,8 @@ def shown(member: Daemon) -> dict[str, Any]:
 
 
 def level(member: Daemon) -> int:
-    found: int = member.get("/internal/cluster/status")["store"]["level"]
-    return found
+    result: int = member.get("/internal/cluster/status")["store"]["level"]
+    return result
 
 
 def profiles(member: Daemon) -> set[str]:
@@ -147,25 +147,25 @@ class Writer(threading.Thread):
     def _write(self, name: str) -> None:
         excused = self.restarting
         try:
-            status, _headers, answer = self.member.request("POST", "/1.0/profiles", {"name": name})
+            status, _headers, response = self.member.request("POST", "/1.0/profiles", {"name": name})
         except (OSError, HTTPException) as error:
             if not (excused or self.restarting):
                 self.wrong.append(f"{name}: {error!r}")
             return
         if status == 201:
             self.made.append(name)
-        elif status != 503 or b"othing was changed" not in answer or not (excused or self.restarting):
-            self.wrong.append(f"{name}: {status} {answer!r}")
+        elif status != 503 or b"othing was changed" not in response or not (excused or self.restarting):
+            self.wrong.append(f"{name}: {status} {response!r}")
 
 
 @pytest.fixture
 def writers(old_three: Cluster) -> Iterator[dict[str, Writer]]:
     """One writer per member, by member name."""
-    made = {member.name: Writer(member) for member in old_three.members}
-    for writer in made.values():
+    created = {member.name: Writer(member) for member in old_three.members}
+    for writer in created.values():
         writer.start()
-    yield made
-    finish(made)
+    yield created
+    finish(created)
 
 
 def finish(writers: dict[str, Writer]) -> None:
@@ -192,9 +192,9 @@ def test_rolling_upgrade_and_downgrade_under_load(
             assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
     finish(writers)
     assert [wrong for writer in writers.values() for wrong in writer.wrong] == []
-    made = {name for writer in writers.values() for name in writer.made}
+    created = {name for writer in writers.values() for name in writer.made}
     for member in old_three.members:
-        assert made - profiles(member) == set(), "acknowledged writes were lost"
+        assert created - profiles(member) == set(), "acknowledged writes were lost"
 
 
 def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
@@ -212,15 +212,15 @@ def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
 
 
 def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
-    made = Cluster(directory / "j", 2, f"lxdw{os.getpid() % 1000}", "10.101.1")
-    use(made[1], ROOT)
-    use(made[2], released)
+    created = Cluster(directory / "j", 2, f"lxdw{os.getpid() % 1000}", "10.101.1")
+    use(created[1], ROOT)
+    use(created[2], released)
     try:
-        made.start().form(storage_pools=[POOL])
-        assert {one["status"] for one in shown(made[1]).values()} == {"Online"}
-        made[1].post("/1.0/storage-pools/default/volumes/custom?target=m2", {"name": "there"})
+        created.start().form(storage_pools=[POOL])
+        assert {one["status"] for one in shown(created[1]).values()} == {"Online"}
+        created[1].post("/1.0/storage-pools/default/volumes/custom?target=m2", {"name": "there"})
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_cluster_certificate_cannot_be_replaced_with_older_member(mixed: Cluster) -> None:
@@ -267,8 +267,8 @@ def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming:
     change_to(coming, four[1])
     four[1].post("/1.0/profiles", {"name": "early", "config": {"user.a": "1"}})
     four[3].patch("/1.0/profiles/early", {"description": "by the older one"})
-    found = stored(four[3], "profiles", "early")
-    assert (found["future"], found["description"]) == ("field", "by the older one")
+    result = stored(four[3], "profiles", "early")
+    assert (result["future"], result["description"]) == ("field", "by the older one")
     assert stored(four[3], "futures", "early")["config"] == {"user.a": "1"}
 
 

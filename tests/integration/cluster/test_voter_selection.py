@@ -10,8 +10,8 @@ pytestmark = pytest.mark.slow
 
 def silence(member: Daemon, other: Daemon) -> float:
     """Return the seconds since `member` last received a heartbeat from `other`."""
-    shown = member.get("/internal/cluster/status")["members"]
-    return next(float(one["heartbeat_age"]) for one in shown if one["name"] == other.name)
+    info = member.get("/internal/cluster/status")["members"]
+    return next(float(one["heartbeat_age"]) for one in info if one["name"] == other.name)
 
 
 def last_line(member: Daemon) -> str:

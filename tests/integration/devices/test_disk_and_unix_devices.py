@@ -77,8 +77,8 @@ def test_invalid_device_value_fails_without_side_effects(make: ContainerFactory)
     ):
         with pytest.raises(ApiError, match=f"^{re.escape(words)}"):
             box.add_devices(**{"d.1": entry})
-        shown = box.api.get(box.url)
-        assert (shown["devices"], shown["config"]) == (before["devices"], before["config"]), words
+        info = box.api.get(box.url)
+        assert (info["devices"], info["config"]) == (before["devices"], before["config"]), words
     kept = box.holder.directory / "devices" / box.name
     within(5, "no device or temporary state files remain", lambda: not list(kept.glob("*.*")))
 
@@ -213,13 +213,13 @@ def test_unix_device_can_have_another_path_in_container(either: RunningContainer
 def test_first_of_two_devices_with_same_path_wins(either: RunningContainer) -> None:
     first = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/twice"}
     either.add_devices(t1=first, t2=first | {"source": "/dev/full"})
-    shown = ("stat", "-c", "%t:%T", "/dev/twice")
-    assert either.run(*shown).strip() == "1:5"
+    info = ("stat", "-c", "%t:%T", "/dev/twice")
+    assert either.run(*info).strip() == "1:5"
     either.remove_devices("t1")
-    assert either.run(*shown).strip() == "1:7"
+    assert either.run(*info).strip() == "1:7"
     either.add_devices(t1=first)
     either.remove_devices("t2")
-    assert either.run(*shown).strip() == "1:5"
+    assert either.run(*info).strip() == "1:5"
     either.remove_devices("t1")
 
 

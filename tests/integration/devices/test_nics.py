@@ -40,10 +40,10 @@ def test_each_nic_type_works_by_hotplug_and_at_start(make: ContainerFactory, clu
             phys={"type": "nic", "nictype": "physical", "parent": "spare", "name": "phys0"},
         )
         for _ in ("plugged", "from the start"):
-            found = box.network()
-            assert {"eth0", "pp0", "mac0", "phys0"} <= found.keys()
-            assert (found["pp0"]["host_name"], found["pp0"]["mtu"]) == ("devpp0", 1400)
-            assert found["mac0"]["hwaddr"] == box.api.get(box.url)["config"]["volatile.mac.hwaddr"]
+            result = box.network()
+            assert {"eth0", "pp0", "mac0", "phys0"} <= result.keys()
+            assert (result["pp0"]["host_name"], result["pp0"]["mtu"]) == ("devpp0", 1400)
+            assert result["mac0"]["hwaddr"] == box.api.get(box.url)["config"]["volatile.mac.hwaddr"]
             box.restart()
         box.remove_devices("p2p", "mac", "phys")
         assert box.network().keys() == {"lo", "eth0"}
@@ -148,8 +148,8 @@ def test_nic_name_conflict_leaves_existing_interface_intact(make: ContainerFacto
         ):
             with pytest.raises(ApiError, match=taken):
                 box.add_devices(bad=entry)
-            shown = run(*host.enter, "ip", "-o", "link", "show", "type", "bridge")
-            assert (shown, box.network()["eth0"]["hwaddr"]) == before, entry
+            info = run(*host.enter, "ip", "-o", "link", "show", "type", "bridge")
+            assert (info, box.network()["eth0"]["hwaddr"]) == before, entry
         assert "00:16:3e:00:00:77" in run(*host.enter, "ip", "-o", "link", "show", "own0")
     finally:
         run(*host.enter, "ip", "link", "del", "own0")

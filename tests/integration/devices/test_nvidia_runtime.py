@@ -21,12 +21,12 @@ mkdir -p "$last/usr/bin" && echo "$@" >"$last/usr/bin/nvidia-smi"
 @pytest.fixture
 def tools(server: Daemon, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A directory in the PATH of the daemon, which is restarted to pick it up."""
-    folder = directory / "tools"
-    folder.mkdir(mode=0o755)
-    monkeypatch.setenv("PATH", f"{folder}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+    subdirectory = directory / "tools"
+    subdirectory.mkdir(mode=0o755)
+    monkeypatch.setenv("PATH", f"{subdirectory}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
     server.kill()
     server.start().wait_ready()
-    yield folder
+    yield subdirectory
     monkeypatch.undo()
     server.kill()
     server.start().wait_ready()
@@ -46,7 +46,7 @@ def test_nvidia_hook_installs_driver_files(server: Daemon, image: bytes, tools: 
         server.put("/1.0/containers/card/state", {"action": "start"})
         called = server.lxc("exec", "-T", "card", "--", "cat", "/usr/bin/nvidia-smi").stdout.decode()
         assert "configure" in called and "--compute" in called and "--utility" in called
-        shown = server.lxc("exec", "-T", "card", "--", "cat", "/proc/1/environ").stdout
-        assert b"NVIDIA_VISIBLE_DEVICES=none\0" in shown
+        info = server.lxc("exec", "-T", "card", "--", "cat", "/proc/1/environ").stdout
+        assert b"NVIDIA_VISIBLE_DEVICES=none\0" in info
     finally:
         server.lxc("delete", "--force", "card")

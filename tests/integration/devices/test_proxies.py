@@ -26,8 +26,8 @@ class Box:
 
     @property
     def pid(self) -> int:
-        found: int = self.api.get(f"{self.url}/state")["pid"]
-        return found
+        result: int = self.api.get(f"{self.url}/state")["pid"]
+        return result
 
     @property
     def inside(self) -> list[str]:
@@ -249,11 +249,11 @@ def test_unix_sockets_and_passed_descriptors_are_proxied(box: Box, tmp_path: Pat
 @pytest.mark.extension("proxy_unix_dac_properties")
 def test_proxy_socket_has_configured_owner_and_mode(box: Box, tmp_path: Path) -> None:
     box.plug(f"unix:{tmp_path}/s", "tcp:127.0.0.1:80", uid="1000", gid="1001", mode="0640")
-    found = (tmp_path / "s").stat()
-    assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (1000, 1001, 0o640)
+    result = (tmp_path / "s").stat()
+    assert (result.st_uid, result.st_gid, result.st_mode & 0o777) == (1000, 1001, 0o640)
     box.plug("unix:/tmp/s", "tcp:127.0.0.1:80", bind="container", uid="5", mode="0600")
-    shown = box.api.lxc("exec", "-T", box.name, "--", "stat", "-c", "%u %g %a", "/tmp/s").stdout
-    assert shown == b"5 0 600\n"
+    info = box.api.lxc("exec", "-T", box.name, "--", "stat", "-c", "%u %g %a", "/tmp/s").stdout
+    assert info == b"5 0 600\n"
 
 
 @pytest.mark.extension("unix_priv_drop")

@@ -27,69 +27,69 @@ class FakeSysfs:
 
     def add(self, device: str, interface: str, port: int = 0) -> None:
         """Add a network interface to a PCI device."""
-        folder = self.root / ".pci" / device / "net" / interface
-        folder.mkdir(parents=True)
-        (folder / "dev_port").write_text(f"{port}\n")
-        (folder / "device").symlink_to("../..")
+        directory = self.root / ".pci" / device / "net" / interface
+        directory.mkdir(parents=True)
+        (directory / "dev_port").write_text(f"{port}\n")
+        (directory / "device").symlink_to("../..")
         (self.root / interface).symlink_to(f".pci/{device}/net/{interface}")
 
     def add_functions(self, device: str, *functions: str) -> None:
         """Add virtual functions to a PCI device."""
-        folder = self.root / ".pci" / device
+        directory = self.root / ".pci" / device
         for key in ("sriov_totalvfs", "sriov_numvfs"):
-            (folder / key).write_text(f"{len(functions)}\n")
+            (directory / key).write_text(f"{len(functions)}\n")
         for number, function in enumerate(functions):
-            (folder / f"virtfn{number}").symlink_to(f"../{function}")
+            (directory / f"virtfn{number}").symlink_to(f"../{function}")
 
     def add_infiniband(self, device: str, verbs: str, **ports: int) -> None:
         """Add an InfiniBand device's verbs node and its per-port MAD nodes."""
-        folder = self.root / ".pci" / device
-        (folder / "infiniband").mkdir()
-        (folder / "infiniband_verbs" / verbs).mkdir(parents=True)
+        directory = self.root / ".pci" / device
+        (directory / "infiniband").mkdir()
+        (directory / "infiniband_verbs" / verbs).mkdir(parents=True)
         for name, port in ports.items():
-            (folder / "infiniband_mad" / name).mkdir(parents=True)
-            (folder / "infiniband_mad" / name / "port").write_text(f"{port}\n")
+            (directory / "infiniband_mad" / name).mkdir(parents=True)
+            (directory / "infiniband_mad" / name / "port").write_text(f"{port}\n")
 
 
 @pytest.fixture(scope="module")
 def cards(directory: Path) -> Path:
     """A fake sysfs: an Ethernet card with two VFs and an InfiniBand card with two ports and one VF."""
-    made = FakeSysfs(directory / "net")
-    made.add("0000:01:00.0", "card0")
-    made.add("0000:01:10.0", "card0v0")
-    made.add("0000:01:10.1", "card0v1")
-    made.add_functions("0000:01:00.0", "0000:01:10.0", "0000:01:10.1")
-    made.add("0000:03:00.0", "ib0")
-    made.add("0000:03:00.0", "ib1", port=1)
-    made.add("0000:03:00.1", "ib2")
-    made.add_functions("0000:03:00.0", "0000:03:00.1")
-    made.add_infiniband("0000:03:00.0", "uverbs0", umad0=1, issm0=1, umad1=2, issm1=2)
-    made.add_infiniband("0000:03:00.1", "uverbs7", umad7=1, issm7=1)
-    return made.root
+    created = FakeSysfs(directory / "net")
+    created.add("0000:01:00.0", "card0")
+    created.add("0000:01:10.0", "card0v0")
+    created.add("0000:01:10.1", "card0v1")
+    created.add_functions("0000:01:00.0", "0000:01:10.0", "0000:01:10.1")
+    created.add("0000:03:00.0", "ib0")
+    created.add("0000:03:00.0", "ib1", port=1)
+    created.add("0000:03:00.1", "ib2")
+    created.add_functions("0000:03:00.0", "0000:03:00.1")
+    created.add_infiniband("0000:03:00.0", "uverbs0", umad0=1, issm0=1, umad1=2, issm1=2)
+    created.add_infiniband("0000:03:00.1", "uverbs7", umad7=1, issm7=1)
+    return created.root
 
 
 @pytest.fixture(scope="module")
 def server(directory: Path, cards: Path) -> Iterator[Daemon]:
     """A server that sees the fake sysfs."""
-    made = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
-    folder = Path("/dev/infiniband")
-    folder.mkdir()
+    created = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
+    subdirectory = Path("/dev/infiniband")
+    subdirectory.mkdir()
     try:
         for name, minor in NODES.items():
-            os.mknod(folder / name, 0o20600, os.makedev(231, minor))
-        member = made[1]
+            os.mknod(subdirectory / name, 0o20600, os.makedev(231, minor))
+        member = created[1]
         member.program = ["sh", "-c", 'mount --bind "$0" /sys/class/net && exec "$@"', str(cards), str(LXD_NODE)]
-        made.start()
+        created.start()
         for interface in ("card0", "card0v0", "card0v1", "ib0", "ib1", "ib2"):
             run(*host_of(member).enter, "ip", "link", "add", interface, "type", "veth")
         member.post("/1.0/storage-pools", POOL)
         member.put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
         yield member
     finally:
-        made.stop()
+        created.stop()
         for name in NODES:
-            (folder / name).unlink(missing_ok=True)
-        folder.rmdir()
+            (subdirectory / name).unlink(missing_ok=True)
+        subdirectory.rmdir()
 
 
 class Box:

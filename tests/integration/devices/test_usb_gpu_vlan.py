@@ -48,12 +48,12 @@ def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Ite
     config = {"security.privileged": str(request.param == "privileged").lower()}
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": f"hw-{request.param}", "source": source, "config": config})
-    made = Box(server, f"hw-{request.param}")
-    made.change("start")
-    yield made
-    if server.get(made.url)["status"] != "Stopped":
-        made.change("stop")
-    server.delete(made.url)
+    created = Box(server, f"hw-{request.param}")
+    created.change("start")
+    yield created
+    if server.get(created.url)["status"] != "Stopped":
+        created.change("stop")
+    server.delete(created.url)
 
 
 class UsbGadget:
@@ -74,9 +74,9 @@ def modprobe(*words: str) -> None:
 def plug() -> Iterator[UsbGadget]:
     """A USB device that is not yet connected."""
     modprobe("dummy_hcd")
-    made = UsbGadget()
-    yield made
-    made.pull_out()
+    created = UsbGadget()
+    yield created
+    created.pull_out()
     modprobe("--remove", "dummy_hcd")
 
 
@@ -137,9 +137,9 @@ def test_nic_uses_vlan_of_its_parent(box: Box, dummy: Callable[..., str]) -> Non
     for restarted in (False, True):
         if restarted:
             box.change("restart")
-        shown = dummy("-d", "link", "show")
-        assert "dummy0.5@dummy0" in shown and "vlan protocol 802.1Q id 5" in shown
-        assert "dummy0.7" not in shown and "dummy0.9@" not in shown
+        info = dummy("-d", "link", "show")
+        assert "dummy0.5@dummy0" in info and "vlan protocol 802.1Q id 5" in info
+        assert "dummy0.7" not in info and "dummy0.9@" not in info
         inside = box.output("ip -d link show; ls /sys/class/net")
         assert {"top0", "top1", "whole0"} < set(inside.split())
         upper = {name: box.output(f"cat /sys/class/net/{name}/iflink") for name in ("top0", "top1")}

@@ -11,9 +11,9 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 SWITCHED_OFF = [
     ("sync", "cut_power_of_all"),
-    ("failed_syncs_end", "fail_syncs"),
-    ("reads_are_confirmed", "cut_link"),
-    ("stale_is_told", "slow_link"),
+    ("halt_on_fsync_failure", "fail_syncs"),
+    ("read_index_quorum", "cut_link"),
+    ("report_stale_reads", "slow_link"),
 ]
 
 

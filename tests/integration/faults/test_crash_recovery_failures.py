@@ -24,17 +24,17 @@ READ_ONLY = 'mount --bind -o ro "$0" "$0" && exec "$@"'
 @pytest.fixture
 def dead(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     """A member with the container `c1`, whose daemon was killed."""
-    made = Cluster(directory / short_name(tmp_path), 1, PREFIX + "l", "10.92.8")
+    created = Cluster(directory / short_name(tmp_path), 1, PREFIX + "l", "10.92.8")
     try:
-        made.start().form(
+        created.start().form(
             storage_pools=[{"name": "default", "driver": "dir"}],
             profiles=[{"name": "default", "devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}}],
         )
-        made[1].post("/1.0/containers", {"name": "c1", "source": {"type": "none"}})
-        made[1].kill()
-        yield made[1]
+        created[1].post("/1.0/containers", {"name": "c1", "source": {"type": "none"}})
+        created[1].kill()
+        yield created[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_rename_in_read_only_pool_is_retried_at_next_start(dead: Daemon) -> None:
@@ -100,8 +100,8 @@ def test_failed_volume_rename_does_not_block_other_recoveries(dead: Daemon) -> N
     dead.kill()
     view, notes = View(recovery.read(dead.directory / "raft").state), LocalState(dead.directory / "notes")
     volumes = dead.directory / "storage-pools/default/custom"
-    found = sorted(view.all(records.VOLUMES, view.get_by_name(records.POOLS, "default")[0]), key=lambda pair: pair[0])
-    first, second = ((id, f"default_{volume.name}") for id, volume in found if volume.kind == "custom")
+    result = sorted(view.all(records.VOLUMES, view.get_by_name(records.POOLS, "default")[0]), key=lambda pair: pair[0])
+    first, second = ((id, f"default_{volume.name}") for id, volume in result if volume.kind == "custom")
     for id, name in (first, second):
         notes.put(_RENAMES, id, _RenameIntent((name, f"{name}-new")))
         (volumes / name).rename(volumes / f"{name}-new")

@@ -152,9 +152,9 @@ def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, 
     ballast = fill(small)
     small.program = [sys.executable, "-c", _FULL]
     small.start().wait_ready_without_quorum()
-    began = time.monotonic()
+    started = time.monotonic()
     assert all("/1.0/profiles/last" in small.get("/1.0/profiles") for _ in range(20))
-    assert time.monotonic() - began < 20 * BARRIER_TIMEOUT / 2, "reads wait for barriers that cannot complete"
+    assert time.monotonic() - started < 20 * BARRIER_TIMEOUT / 2, "reads wait for barriers that cannot complete"
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused"})

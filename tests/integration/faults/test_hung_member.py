@@ -38,30 +38,30 @@ def stopped(cluster: Cluster, container: str) -> Iterator[float]:
 
 
 def timed(function: Callable[[], Any]) -> tuple[float, Any]:
-    began = time.monotonic()
-    answer = function()
-    return time.monotonic() - began, answer
+    started = time.monotonic()
+    response = function()
+    return time.monotonic() - started, response
 
 
 def test_request_to_hung_member_fails_fast_with_remedy(cluster: Cluster, stopped: float) -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(ApiError, match="m3.*start it, or check its network"):
         cluster[1].get(STATE)
-    assert time.monotonic() - began < 5
-    began = time.monotonic()
+    assert time.monotonic() - started < 5
+    started = time.monotonic()
     with pytest.raises(ApiError, match=r"^Unable to connect to: .*Start lxd-node on member m3"):
         cluster[2].get(STATE)
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - started < 5
 
 
 @pytest.mark.extension("container_full")
 def test_list_is_fast_and_shows_hung_members_containers_as_error(cluster: Cluster, stopped: float) -> None:
     for depth in (1, 2, 2, 1):
-        seconds, found = timed(lambda depth=depth: cluster[1].get(f"/1.0/containers?recursion={depth}"))
+        seconds, result = timed(lambda depth=depth: cluster[1].get(f"/1.0/containers?recursion={depth}"))
         assert seconds < 2.5
-        assert [(one["name"], one["location"]) for one in found] == [("held", "m3")]
+        assert [(one["name"], one["location"]) for one in result] == [("held", "m3")]
     assert time.monotonic() - stopped > 2
-    assert (found[0]["status"], found[0]["status_code"]) == ("Error", 112)
+    assert (result[0]["status"], result[0]["status_code"]) == ("Error", 112)
     full = cluster[1].get("/1.0/containers?recursion=2")[0]
     assert (full["state"], full["snapshots"], full["backups"]) == (None, [], [])
     assert b"ERROR" in cluster[1].lxc("list", "--format", "csv", timeout=5).stdout

@@ -43,12 +43,12 @@ def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_f
     for member in others:
         member.signal(signal.SIGSTOP)
     try:
-        _, _, begun = leader.request("POST", "/1.0/containers/old", {"name": "new"})
+        _, _, started = leader.request("POST", "/1.0/containers/old", {"name": "new"})
         time.sleep(UNKNOWN)
     finally:
         for member in others:
             member.signal(signal.SIGCONT)
-    assert leader.get(f"{json.loads(begun)['operation']}/wait")["status"] == "Success"
+    assert leader.get(f"{json.loads(started)['operation']}/wait")["status"] == "Success"
     leader.put("/1.0/containers/new/state", {"action": "start"})
     leader.lxc("delete", "--force", "new")
 

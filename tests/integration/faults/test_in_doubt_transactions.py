@@ -21,14 +21,14 @@ _OTHER = {"name": "other", "driver": "dir"}
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members with two pools, whose transactions can be paused."""
-    made = Cluster(directory / short_name(tmp_path), 3, PREFIX + "u")
-    for member in made.members:
+    created = Cluster(directory / short_name(tmp_path), 3, PREFIX + "u")
+    for member in created.members:
         member.program = [sys.executable, "-c", QUORUM_LAUNCHER]
     try:
-        made.start().form(storage_pools=[POOL])[1].post(_POOLS, _OTHER)
-        yield made
+        created.start().form(storage_pools=[POOL])[1].post(_POOLS, _OTHER)
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_in_doubt_delete_spares_new_pool_with_same_name(three: Cluster) -> None:

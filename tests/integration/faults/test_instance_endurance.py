@@ -63,11 +63,11 @@ def settled(server: Daemon, url: str) -> str:
     """Wait until the recorded and the actual status of a container agree, and return it."""
 
     def same() -> str | None:
-        shown, real = (server.get(path)["status"] for path in (url, f"{url}/state"))
-        return str(shown) if shown == real else None
+        info, real = (server.get(path)["status"] for path in (url, f"{url}/state"))
+        return str(info) if info == real else None
 
-    found: str = within(10, "the recorded and actual status match", same)
-    return found
+    result: str = within(10, "the recorded and actual status match", same)
+    return result
 
 
 def test_many_containers_start_concurrently(server: Daemon, fingerprint: str) -> None:

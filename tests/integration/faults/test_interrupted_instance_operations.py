@@ -48,9 +48,9 @@ def test_interrupted_delete_is_atomic(server: Daemon, body: dict[str, object]) -
     volume = server.directory / "storage-pools/default/containers/c1"
     assert server.request("DELETE", "/1.0/containers/c1")[0] == 202
     restart(server)
-    found = server.request("GET", "/1.0/containers/c1")[0]
-    assert found == 404 or volume.exists()  # The deletion either completed or never started.
-    if found == 200:
+    result = server.request("GET", "/1.0/containers/c1")[0]
+    assert result == 404 or volume.exists()  # The deletion either completed or never started.
+    if result == 200:
         server.delete("/1.0/containers/c1")
     assert not volume.exists()
 
@@ -104,6 +104,6 @@ def test_interrupted_snapshot_rename_leaves_one_name(server: Daemon, body: dict[
     assert server.request("POST", "/1.0/containers/c1/snapshots/one", {"name": "two"})[0] == 202
     restart(server)
     [url] = server.get("/1.0/containers/c1/snapshots")
-    folder = server.directory / "storage-pools/default/snapshots/c1"
-    assert [path.name for path in folder.iterdir()] == [url.rpartition("/")[2]]
+    directory = server.directory / "storage-pools/default/snapshots/c1"
+    assert [path.name for path in directory.iterdir()] == [url.rpartition("/")[2]]
     assert not list((server.directory / "notes/snapshots").glob("*"))

@@ -226,9 +226,9 @@ def test_stale_database_does_not_shift_files_twice(three: Cluster, image: bytes)
     member.start().wait_ready_without_quorum()
     with suppress(ApiError):
         member.put(f"{url}/state", {"action": "start"})
-    found = next(member.mounted.glob("storage-pools/default/custom/*owned/file")).stat().st_uid
+    result = next(member.mounted.glob("storage-pools/default/custom/*owned/file")).stat().st_uid
     for one in three.members:
         if one is not member:
             one.start()
     member.wait_ready().lxc("delete", "--force", "shifted")
-    assert found == owner
+    assert result == owner

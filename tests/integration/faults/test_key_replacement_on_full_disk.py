@@ -21,18 +21,18 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 @pytest.fixture
 def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     """A one-member cluster on a small disk, whose server key is still the cluster key."""
-    made = Cluster(directory / short_name(tmp_path), 1, PREFIX + "f")
-    first, program = made[1], made[1].program
+    created = Cluster(directory / short_name(tmp_path), 1, PREFIX + "f")
+    first, program = created[1], created[1].program
     first.directory.mkdir(mode=0o711, parents=True)
     run("mount", "-t", "tmpfs", "-o", "size=32m", "keys", str(first.directory))
     first.program = [sys.executable, "-c", OLDER]
     try:
-        made.start().form(storage_pools=[POOL])
+        created.start().form(storage_pools=[POOL])
         first.terminate()
         first.program = program
         yield first
     finally:
-        made.stop()
+        created.stop()
         run("umount", str(first.directory))
 
 

@@ -79,8 +79,8 @@ def test_rollback_to_deleted_profile_keeps_root_disk(scene: Scene) -> None:
     path = scene.create("bereft", profiles=["former"])
     with scene.held(partial(member.patch, path, _REFUSED | {"profiles": ["default"]}), "roll back"):
         member.delete("/1.0/profiles/former")
-    found = member.get(path)
-    assert (found["profiles"], found["expanded_devices"]) == ([], {"root": PROFILE["devices"]["root"]})
+    result = member.get(path)
+    assert (result["profiles"], result["expanded_devices"]) == ([], {"root": PROFILE["devices"]["root"]})
     member.put(f"{path}/state", {"action": "start"})
 
 
@@ -139,12 +139,12 @@ def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, faul
 def test_volume_is_not_reserved_over_orphaned_data(scene: Scene) -> None:
     """A restarted daemon would delete the data of a pending volume."""
     member = scene.member
-    (folder := member.mounted / "storage-pools/default/custom/default_unknown").mkdir(parents=True)
+    (directory := member.mounted / "storage-pools/default/custom/default_unknown").mkdir(parents=True)
     before = member.get("/internal/cluster/digest")["index"]
     with pytest.raises(ApiError, match="exists already but has no database record"):
         member.post(VOLUMES, {"name": "unknown"})
     assert member.get("/internal/cluster/digest")["index"] == before
-    folder.rmdir()
+    directory.rmdir()
 
 
 def test_pool_backing_store_is_removed_after_late_delete_commit(scene: Scene) -> None:

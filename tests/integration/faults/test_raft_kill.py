@@ -66,9 +66,9 @@ class Cluster:
     async def state(self, number: int) -> list[str]:
         """Return a member's digest and all names, from a linearizable read."""
         while True:
-            answer = await self.ask(number, "state")
-            if answer is not None and answer.startswith("state"):
-                return answer.split()[1:]
+            response = await self.ask(number, "state")
+            if response is not None and response.startswith("state"):
+                return response.split()[1:]
             await trio.sleep(0.05)
 
     async def same_states(self, seconds: float) -> list[list[str]]:
@@ -85,8 +85,8 @@ class Cluster:
         while True:
             name = f"w{writer}-{count}"
             count += 1
-            answer = await self.ask(random.choice(MEMBERS), f"{name} x")
-            if answer is not None and answer.startswith("committed"):
+            response = await self.ask(random.choice(MEMBERS), f"{name} x")
+            if response is not None and response.startswith("committed"):
                 self.acknowledged.add(name)
                 self.answered_at = trio.current_time()
             else:

@@ -50,8 +50,8 @@ def change(server: Daemon, action: str, **fields: Any) -> None:
 
 def status(server: Daemon) -> str:
     """Return the container's status."""
-    found: str = server.get(URL)["status"]
-    return found
+    result: str = server.get(URL)["status"]
+    return result
 
 
 def restart(server: Daemon) -> None:
@@ -62,19 +62,19 @@ def restart(server: Daemon) -> None:
 
 def tools(path: Path) -> list[int]:
     """List the processes whose command line contains a path."""
-    found = []
+    result = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
             if str(path).encode() in (entry / "cmdline").read_bytes():
-                found.append(int(entry.name))
+                result.append(int(entry.name))
         except OSError:
             continue
-    return found
+    return result
 
 
 def sandboxed_processes(path: Path) -> list[int]:
     """List the sandboxed processes that have a directory mounted."""
-    found, device = [], path.parent.stat().st_dev
+    result, device = [], path.parent.stat().st_dev
     on = f"{os.major(device)}:{os.minor(device)}"
     for entry in Path("/proc").glob("[0-9]*"):
         try:
@@ -84,8 +84,8 @@ def sandboxed_processes(path: Path) -> list[int]:
         # A source is relative to the root of its file system, which may be below or above our root directory.
         sources = [mount[3] for mount in mounts if mount[2] == on and mount[3] != "/"]
         if any(str(path).endswith(source) or source.endswith(str(path)) for source in sources):
-            found.append(int(entry.name))
-    return found
+            result.append(int(entry.name))
+    return result
 
 
 def test_external_command_does_not_outlive_daemon(server: Daemon, body: dict[str, Any]) -> None:
@@ -125,27 +125,27 @@ def gate(server: Daemon, box: Path, tmp_path: Path) -> Callable[[str], tuple[Pat
     """A function that installs a blocking liblxc hook and returns its `reached` and `release` files."""
 
     def make(hook: str) -> tuple[Path, Path]:
-        script, begun, go = tmp_path / "hook", tmp_path / "begun", tmp_path / "go"
-        script.write_text(f"#!/bin/sh\ntouch {begun}\nuntil [ -e {go} ]; do sleep 0.02; done\n")
+        script, started, go = tmp_path / "hook", tmp_path / "begun", tmp_path / "go"
+        script.write_text(f"#!/bin/sh\ntouch {started}\nuntil [ -e {go} ]; do sleep 0.02; done\n")
         script.chmod(0o755)
         change(server, "stop", force=True)
         go.touch()
         server.patch(URL, {"config": {"raw.lxc": f"lxc.hook.{hook} = {script}"}})
         change(server, "start")
-        for file in (begun, go):
+        for file in (started, go):
             file.unlink(missing_ok=True)
-        return begun, go
+        return started, go
 
     return make
 
 
 def test_interrupted_restart_is_completed(server: Daemon, gate: Callable[[str], tuple[Path, Path]]) -> None:
-    begun, go = gate("pre-start")
+    started, go = gate("pre-start")
     assert server.request("PUT", f"{URL}/state", {"action": "restart", "force": True})[0] == 202
-    within(10, "the container is about to start", begun.exists)
+    within(10, "the container is about to start", started.exists)
     server.kill()
     server.start()
-    within(scaled_timeout(15), "the interrupted start is rolled back", lambda: not tools(begun.with_name("hook")))
+    within(scaled_timeout(15), "the interrupted start is rolled back", lambda: not tools(started.with_name("hook")))
     go.touch()
     server.wait_ready()
     within(scaled_timeout(10), "the container is running again", lambda: status(server) == "Running")
@@ -155,13 +155,13 @@ def test_container_stopped_by_interrupted_restore_is_restarted(
     server: Daemon, gate: Callable[[str], tuple[Path, Path]]
 ) -> None:
     server.post(f"{URL}/snapshots", {"name": "s"})
-    begun, go = gate("post-stop")
+    started, go = gate("post-stop")
     server.patch(URL, {"config": {"user.a": "since"}})
     assert server.request("PUT", URL, {"restore": "s"})[0] == 202
-    within(10, "the container has been stopped", begun.exists)
+    within(10, "the container has been stopped", started.exists)
     server.kill()
     go.touch()
-    within(10, "the hook has exited", lambda: not tools(begun.with_name("hook")))
+    within(10, "the hook has exited", lambda: not tools(started.with_name("hook")))
     server.start().wait_ready()
     within(scaled_timeout(10), "the container is running again", lambda: status(server) == "Running")
     assert server.get(URL)["config"]["user.a"] == "since"  # The restore had not changed anything yet.
@@ -298,9 +298,9 @@ def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any],
 def test_corrupt_intent_record_does_not_prevent_startup(server: Daemon, kind: str) -> None:
     """An unexpected error during recovery would otherwise crash the daemon at every start."""
     server.kill()
-    (folder := server.directory / "notes" / kind).mkdir(exist_ok=True, parents=True)
-    (folder / "damaged").write_bytes(b"\xc1")
+    (directory := server.directory / "notes" / kind).mkdir(exist_ok=True, parents=True)
+    (directory / "damaged").write_bytes(b"\xc1")
     try:
         server.start().wait_ready()
     finally:
-        (folder / "damaged").unlink()
+        (directory / "damaged").unlink()

@@ -48,10 +48,10 @@ def runs(member: Daemon) -> bool:
 @contextmanager
 def alone(three: Cluster, member: Daemon) -> Iterator[None]:
     """Start the member alone, and the others after the block."""
-    said = member.output().count("cannot record the daemon start")
+    output = member.output().count("cannot record the daemon start")
     member.start().wait_ready_without_quorum()
     within(
-        20, "the daemon starts without quorum", lambda: member.output().count("cannot record the daemon start") > said
+        20, "the daemon starts without quorum", lambda: member.output().count("cannot record the daemon start") > output
     )
     time.sleep(3)  # For its containers.
     yield
@@ -113,9 +113,9 @@ def test_running_container_missing_from_stale_database_is_reattached(three: Clus
         pid = start(member)
     with alone(three, member):
         pass
-    if (found := pid_of(member)) != pid:
+    if (result := pid_of(member)) != pid:
         os.kill(pid, signal.SIGKILL)
-    assert found == pid
+    assert result == pid
 
 
 def test_checkpoint_missing_from_stale_database_is_kept(three: Cluster, member: Daemon) -> None:
@@ -198,8 +198,8 @@ def test_files_do_not_start_under_stale_namesake_record(three: Cluster, member: 
 
 def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Path, image: bytes) -> None:
     """The files are kept as orphans. An unprivileged container is adopted with its configuration."""
-    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "r")) as made:
-        member = follower(three := next(made))
+    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "r")) as created:
+        member = follower(three := next(created))
         member.post("/1.0/images", image)
         member.post(f"/1.0/containers?target={member.name}", {"name": "plain", "source": {"type": "none"}})
         member.patch("/1.0/containers/plain", {"config": {"user.note": "kept"}})
@@ -217,8 +217,8 @@ def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Pa
 
 
 def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> None:
-    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "t")) as made:
-        member = follower(three := next(made))
+    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "t")) as created:
+        member = follower(three := next(created))
         member.post("/1.0/images", image)
         member.post(f"/1.0/storage-pools/default/volumes?target={member.name}", {"name": "v", "type": "custom"})
         create(member)
@@ -243,11 +243,11 @@ def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> N
 
 def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path) -> None:
     with (
-        closing(cluster_with_program(PAUSING_LAUNCHER, directory, "d")) as made,
+        closing(cluster_with_program(PAUSING_LAUNCHER, directory, "d")) as created,
         ThreadPoolExecutor() as pool,
         ExitStack() as removal,
     ):
-        make(member := follower(three := next(made)), "c")
+        make(member := follower(three := next(created)), "c")
         flag = removal.enter_context(at(member, "remove"))
         deleted = pool.submit(member.delete, URL)
         within(20, "the delete reaches the pause point", flag.read_text)
@@ -262,8 +262,8 @@ def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path)
 
 
 def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, image: bytes) -> None:
-    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "e")) as made:
-        member = follower(three := next(made))
+    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "e")) as created:
+        member = follower(three := next(created))
         member.post("/1.0/images", image)
         create(member)
         member.patch(URL, {"ephemeral": True})

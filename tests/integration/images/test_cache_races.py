@@ -39,16 +39,16 @@ cli.main()
 @pytest.fixture(scope="module")
 def servers(directory: Path) -> Iterator[Cluster]:
     """An image server, and a server with fast expiry whose image transactions can be paused."""
-    made = Cluster(directory / "w", 2, PREFIX + "w")
-    made[2].program = [sys.executable, "-c", _WAITING]
+    created = Cluster(directory / "w", 2, PREFIX + "w")
+    created[2].program = [sys.executable, "-c", _WAITING]
     try:
-        made.start()
-        made[1].patch("/1.0", {"config": {"core.https_address": made[1].address}})
-        made[2].post("/1.0/storage-pools", POOL)
-        made[2].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
-        yield made
+        created.start()
+        created[1].patch("/1.0", {"config": {"core.https_address": created[1].address}})
+        created[2].post("/1.0/storage-pools", POOL)
+        created[2].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 def _cached(servers: Cluster, seed: int) -> dict[str, str]:
@@ -94,5 +94,5 @@ def test_copy_keeps_concurrent_image_update(servers: Cluster) -> None:
         within(10, "the copy is paused", lambda: words in server.output())
         server.patch(path, {"properties": {"mine": "yes"}})
     copy.result()
-    found = server.get(path)
-    assert (found["cached"], found["properties"].get("mine")) == (False, "yes")
+    result = server.get(path)
+    assert (result["cached"], result["properties"].get("mine")) == (False, "yes")

@@ -31,8 +31,8 @@ def cluster(directory: Path) -> Iterator[Cluster]:
     """A host for `site` and a two-member cluster. Only its first member trusts the site's certificate."""
     servers = Cluster(directory / "i", 3, PREFIX + "i", "10.97.0")
     servers[2].extra["SSL_CERT_FILE"] = str(directory / "site/web.crt")
-    with cluster_with_image_server(servers, storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE]) as made:
-        yield made
+    with cluster_with_image_server(servers, storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE]) as created:
+        yield created
 
 
 @pytest.fixture
@@ -45,8 +45,8 @@ def member(cluster: Cluster) -> Iterator[Daemon]:
 @pytest.fixture
 def site(cluster: Cluster, directory: Path) -> Iterator[https_server.HttpsSite]:
     """An HTTPS file server."""
-    with https_server.serve(host_of(cluster[1]), directory / "site") as made:
-        yield made
+    with https_server.serve(host_of(cluster[1]), directory / "site") as created:
+        yield created
 
 
 @pytest.mark.parametrize(("kind", "name"), [("squashfs", "bb"), ("root.tar.xz", "bb/3.8/amd64")])
@@ -54,14 +54,14 @@ def test_simplestreams_image_is_downloaded(site: https_server.HttpsSite, member:
     streams = SimplestreamsRemote(site, f"/{kind}", kind)
     done = member.post(IMAGES, {"source": streams.source(alias=name)})
     assert done["metadata"]["fingerprint"] == streams.fingerprint
-    shown = member.get(f"{IMAGES}/{streams.fingerprint}")
-    assert (shown["filename"], shown["public"], shown["architecture"]) == ("lxd.tar.xz", False, "x86_64")
-    assert (shown["created_at"], shown["expires_at"]) == ("2018-07-20T00:00:00Z", "2030-05-01T00:00:00Z")
-    assert shown["properties"] == {
+    info = member.get(f"{IMAGES}/{streams.fingerprint}")
+    assert (info["filename"], info["public"], info["architecture"]) == ("lxd.tar.xz", False, "x86_64")
+    assert (info["created_at"], info["expires_at"]) == ("2018-07-20T00:00:00Z", "2030-05-01T00:00:00Z")
+    assert info["properties"] == {
         "os": "Busybox", "release": "3.8", "architecture": "amd64", "serial": "20180720_13:00",
         "description": "Busybox 3.8 amd64 (20180720_13:00)",
     }  # fmt: skip
-    assert shown["update_source"]["alias"] == name and shown["size"] == int(done["metadata"]["size"])
+    assert info["update_source"]["alias"] == name and info["size"] == int(done["metadata"]["size"])
     member.post(CONTAINERS, {"name": "streamed", "source": {"type": "image", "fingerprint": streams.fingerprint}})
     assert (member.directory / "containers/streamed/rootfs/bin/busybox").exists()
 
@@ -177,9 +177,9 @@ def test_server_cannot_poison_split_image_by_moving_boundary(
     head = b'--cut\r\nContent-Disposition: form-data; name="%s"\r\n\r\n%s\r\n'
     halves = head % (b"metadata", whole[:at]) + head % (b"rootfs", whole[at:]) + b"--cut--\r\n"
     path = f"{IMAGES}/{honest.fingerprint}"
-    shown = {"fingerprint": honest.fingerprint, "architecture": "x86_64", "size": len(whole)}
-    shown |= dict.fromkeys(("created_at", "expires_at"), "2030-01-01T00:00:00Z")
-    site.files[path] = json.dumps({"type": "sync", "metadata": shown}).encode()
+    info = {"fingerprint": honest.fingerprint, "architecture": "x86_64", "size": len(whole)}
+    info |= dict.fromkeys(("created_at", "expires_at"), "2030-01-01T00:00:00Z")
+    site.files[path] = json.dumps({"type": "sync", "metadata": info}).encode()
     site.files[f"{path}/export"] = whole if cut == "not at all" else halves
     site.headers[f"{path}/export"] = (
         {} if cut == "not at all" else {"Content-Type": "multipart/form-data; boundary=cut"}
@@ -244,15 +244,15 @@ def test_disabling_auto_update_aborts_running_update(
 
 def test_download_cannot_fill_disk(site: https_server.HttpsSite, member: Daemon) -> None:
     assert member.process is not None
-    there = ["nsenter", "-t", str(member.process.pid), "--mount"]  # The daemon has mounts of its own.
-    folder = str(member.directory / "images")
-    run("mkdir", "-p", folder)
-    run(*there, "mount", "-t", "tmpfs", "-o", "size=3m", "none", folder)
+    present = ["nsenter", "-t", str(member.process.pid), "--mount"]  # The daemon has mounts of its own.
+    directory = str(member.directory / "images")
+    run("mkdir", "-p", directory)
+    run(*present, "mount", "-t", "tmpfs", "-o", "size=3m", "none", directory)
     try:
         with pytest.raises(ApiError, match="it would use more than half of the free disk space"):
             member.post(IMAGES, {"source": SimplestreamsRemote(site, "/large").source(alias="bb")})
     finally:
-        run(*there, "umount", folder)
+        run(*present, "umount", directory)
 
 
 def test_image_is_imported_from_url(site: https_server.HttpsSite, member: Daemon) -> None:
@@ -263,10 +263,10 @@ def test_image_is_imported_from_url(site: https_server.HttpsSite, member: Daemon
     site.headers["/half"] = {"LXD-Image-Hash": fingerprint}
     site.redirects["/moved"] = "/file"
     member.post(IMAGES, {"source": {"type": "url", "url": f"{site.url}/head"}, "properties": {"a": "b"}})
-    shown = member.get(f"{IMAGES}/{fingerprint}")
-    assert shown["properties"]["a"] == "b" and shown["properties"]["os"] == "Busybox" and not shown["auto_update"]
-    assert shown["update_source"]["server"] == f"{site.url}/moved"
-    assert (shown["update_source"]["protocol"], shown["update_source"]["alias"]) == ("direct", fingerprint)
+    info = member.get(f"{IMAGES}/{fingerprint}")
+    assert info["properties"]["a"] == "b" and info["properties"]["os"] == "Busybox" and not info["auto_update"]
+    assert info["update_source"]["server"] == f"{site.url}/moved"
+    assert (info["update_source"]["protocol"], info["update_source"]["alias"]) == ("direct", fingerprint)
     for path, words in (("/bare", "Missing LXD-Image-Hash header"), ("/half", "Missing LXD-Image-URL header")):
         with pytest.raises(ApiError, match=f"^{words}$"):
             member.post(IMAGES, {"source": {"type": "url", "url": site.url + path}})
@@ -277,8 +277,8 @@ def test_container_is_created_by_direct_protocol(site: https_server.HttpsSite, m
     fingerprint = hashlib.sha256(unique_image(3)).hexdigest()
     wanted = {"type": "image", "protocol": "direct", "server": f"{site.url}/file", "fingerprint": fingerprint}
     member.post(CONTAINERS, {"name": "direct", "source": wanted})
-    shown = member.get(f"{IMAGES}/{fingerprint}")
-    assert shown["cached"] and not shown["auto_update"] and "update_source" not in shown
+    info = member.get(f"{IMAGES}/{fingerprint}")
+    assert info["cached"] and not info["auto_update"] and "update_source" not in info
 
 
 def test_downloads_use_configured_proxy(site: https_server.HttpsSite, member: Daemon) -> None:
@@ -325,13 +325,13 @@ def test_concurrent_downloads_are_shared_and_report_progress(site: https_server.
     progress = within(10, "progress", lambda: (member.get(first)["metadata"] or {}).get("download_progress"))
     assert re.fullmatch(r"\d+% \(\d+\.\d\d[kM]B/s\)", progress), progress
     pinned = streams.source(alias="bb", certificate=site.pair.certificate)
-    made = [
+    created = [
         start_operation(member, f"{CONTAINERS}?target={at}", {"name": f"on-{at}", "source": pinned})
         for at in ("m2", "m3")
     ]
     within(10, "both members are downloading", lambda: site.requests.count(f"GET {streams.paths[1]}") == 2)
     site.release()
-    for operation in (first, *made):
+    for operation in (first, *created):
         assert member.get(f"{operation}/wait")["status"] == "Success"
     assert site.requests.count(f"GET {streams.paths[1]}") == 2 and len(member.get(IMAGES)) == 1
 

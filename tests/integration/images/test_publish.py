@@ -29,16 +29,16 @@ def container(server: Daemon, image: bytes) -> Iterator[str]:
 @pytest.fixture
 def published(server: Daemon, container: str) -> Iterator[Any]:
     """A function that publishes an image and returns its fingerprint. The images are deleted afterwards."""
-    made: list[str] = []
+    created: list[str] = []
 
     def publish(kind: str, name: str, **fields: object) -> str:
         done = server.post(IMAGES, {"source": {"type": kind, "name": name}} | fields)
-        made.append(done["metadata"]["fingerprint"])
-        assert done["metadata"]["size"] == str(len(export(server, made[-1])))
-        return made[-1]
+        created.append(done["metadata"]["fingerprint"])
+        assert done["metadata"]["size"] == str(len(export(server, created[-1])))
+        return created[-1]
 
     yield publish
-    for fingerprint in made:
+    for fingerprint in created:
         server.lxc("image", "delete", fingerprint, check=False)
 
 
@@ -59,9 +59,9 @@ def test_container_and_snapshot_are_published(server: Daemon, container: str, pu
     assert mark(server, published("container", container)) == "second"
     fingerprint = published("snapshot", f"{container}/before", properties={"os": "Then"}, public=True)
     assert mark(server, fingerprint) == "first"
-    shown = server.get(f"{IMAGES}/{fingerprint}")
-    assert (shown["properties"], shown["public"]) == ({"os": "Then"}, True)
-    assert shown["expires_at"] == "0001-01-01T00:00:00Z" and shown["created_at"][:10] == shown["uploaded_at"][:10]
+    info = server.get(f"{IMAGES}/{fingerprint}")
+    assert (info["properties"], info["public"]) == ({"os": "Then"}, True)
+    assert info["expires_at"] == "0001-01-01T00:00:00Z" and info["created_at"][:10] == info["uploaded_at"][:10]
     assert hashlib.sha256(export(server, fingerprint)).hexdigest() == fingerprint
 
 

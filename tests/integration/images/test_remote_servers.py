@@ -36,8 +36,8 @@ def clock(servers: Cluster, directory: Path) -> PreloadFaults:
 @pytest.fixture(scope="module")
 def cluster(servers: Cluster, clock: PreloadFaults) -> Iterator[Cluster]:
     """An image server and a two-member cluster."""
-    with cluster_with_image_server(servers, storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE]) as made:
-        yield made
+    with cluster_with_image_server(servers, storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE]) as created:
+        yield created
 
 
 @pytest.fixture
@@ -78,11 +78,11 @@ def test_lxc_copies_private_and_public_images(other: Daemon, member: Daemon) -> 
     member.delete(f"{IMAGES}/{private}")
     member.lxc("image", "copy", "other:private", "local:", "--alias", "mine")
     assert member.get(f"{IMAGES}/aliases/mine")["target"] == private
-    shown = member.get(f"{IMAGES}/{private}")
-    assert shown["properties"]["note"] == "x" and not shown["public"] and not shown["cached"]
+    info = member.get(f"{IMAGES}/{private}")
+    assert info["properties"]["note"] == "x" and not info["public"] and not info["cached"]
     member.lxc("image", "copy", "other:public", "local:", "--copy-aliases", "--public", "--auto-update")
-    shown = member.get(f"{IMAGES}/{public}")
-    assert shown["public"] and [alias["name"] for alias in shown["aliases"]] == ["public"]
+    info = member.get(f"{IMAGES}/{public}")
+    assert info["public"] and [alias["name"] for alias in info["aliases"]] == ["public"]
     assert (member.directory / "images" / public).read_bytes() == unique_image(2)
 
 
@@ -105,22 +105,22 @@ def test_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) ->
     body = f"{parts}--XX--\r\n".encode("latin1")
     done = other.call("POST", IMAGES, body, {"Content-Type": "multipart/form-data; boundary=XX", "X-LXD-public": "1"})
     fingerprint = done["metadata"]["fingerprint"]
-    made = member.post(IMAGES, {"source": source(other, fingerprint=fingerprint), "properties": {"extra": "y"}})
-    assert made["description"] == "Downloading image"
-    assert made["metadata"] == {"fingerprint": fingerprint, "size": str(sum(map(len, halves)))}
+    created = member.post(IMAGES, {"source": source(other, fingerprint=fingerprint), "properties": {"extra": "y"}})
+    assert created["description"] == "Downloading image"
+    assert created["metadata"] == {"fingerprint": fingerprint, "size": str(sum(map(len, halves)))}
     assert (member.directory / f"images/{fingerprint}.rootfs").read_bytes() == halves[1]
-    shown = member.get(f"{IMAGES}/{fingerprint}")
-    assert shown["properties"] == {**other.get(f"{IMAGES}/{fingerprint}")["properties"], "extra": "y"}
-    assert "update_source" not in shown  # It was requested by its full fingerprint.
+    info = member.get(f"{IMAGES}/{fingerprint}")
+    assert info["properties"] == {**other.get(f"{IMAGES}/{fingerprint}")["properties"], "extra": "y"}
+    assert "update_source" not in info  # It was requested by its full fingerprint.
 
 
 def test_update_source_is_recorded(other: Daemon, member: Daemon) -> None:
     fingerprint = upload(other, unique_image(1), "edge", public="true")
     body = {"source": source(other, alias="edge"), "auto_update": True, "aliases": [{"name": "here"}]}
     member.post(IMAGES, body)
-    shown = member.get(f"{IMAGES}/{fingerprint}")
-    assert shown["auto_update"] and not shown["public"]
-    assert shown["update_source"] == {
+    info = member.get(f"{IMAGES}/{fingerprint}")
+    assert info["auto_update"] and not info["public"]
+    assert info["update_source"] == {
         "alias": "edge",
         "protocol": "lxd",
         "server": f"https://{other.address}",
@@ -133,13 +133,13 @@ def test_update_source_is_recorded(other: Daemon, member: Daemon) -> None:
 def test_lxc_launches_remote_image(other: Daemon, cluster: Cluster, member: Daemon) -> None:
     fingerprint = upload(other, unique_image(1), "edge", public="true", properties="os=There")
     member.lxc("launch", "other:edge", "there", "--target", "m3")
-    made = member.get(f"{CONTAINERS}/there")
-    assert (made["status"], made["location"], made["config"]["image.os"]) == ("Running", "m3", "There")
-    assert made["config"]["volatile.base_image"] == fingerprint
+    created = member.get(f"{CONTAINERS}/there")
+    assert (created["status"], created["location"], created["config"]["image.os"]) == ("Running", "m3", "There")
+    assert created["config"]["volatile.base_image"] == fingerprint
     assert (cluster[3].directory / "images" / fingerprint).exists()
     assert not (member.directory / "images" / fingerprint).exists()  # Only the hosting member downloads it.
-    shown = member.get(f"{IMAGES}/{fingerprint}")
-    assert shown["cached"] and not shown["public"]
+    info = member.get(f"{IMAGES}/{fingerprint}")
+    assert info["cached"] and not info["public"]
     member.lxc("delete", "--force", "there")
 
 
@@ -209,8 +209,8 @@ def test_image_is_refreshed_from_its_source(other: Daemon, cluster: Cluster, mem
     done = cluster[3].post(f"{IMAGES}/{old}/refresh", {})  # Through a member that does not hold it.
     assert (done["description"], done["metadata"]) == ("Refreshing image", {"refreshed": True})
     assert member.get(IMAGES) == [f"{IMAGES}/{new}"]
-    shown = member.get(f"{IMAGES}/{new}")
-    assert shown["auto_update"] and not shown["public"] and [one["name"] for one in shown["aliases"]] == ["here"]
+    info = member.get(f"{IMAGES}/{new}")
+    assert info["auto_update"] and not info["public"] and [one["name"] for one in info["aliases"]] == ["here"]
     assert cluster[3].post(f"{IMAGES}/{new}/refresh", {})["metadata"] == {"refreshed": False}
     within(5, "the old image files are deleted", lambda: not (member.directory / "images" / old).exists())
     assert b"already up to date" in member.lxc("image", "refresh", "here").stdout

@@ -41,10 +41,10 @@ def remove(member: Daemon, fingerprint: str) -> None:
 def test_image_is_uploaded_shown_exported_and_deleted(server: Daemon, image: bytes) -> None:
     fingerprint = upload(server, image, filename="bb.tar.gz", public="true", properties="a=b+c&os=X")
     assert fingerprint == hashlib.sha256(image).hexdigest()
-    shown = server.get(f"{IMAGES}/{fingerprint[:10]}")
-    assert (shown["filename"], shown["size"], shown["public"]) == ("bb.tar.gz", len(image), True)
-    assert shown["properties"]["a"] == "b c" and shown["properties"]["os"] == "X"
-    assert shown["created_at"].startswith("2023-11-14T22:13:20")
+    info = server.get(f"{IMAGES}/{fingerprint[:10]}")
+    assert (info["filename"], info["size"], info["public"]) == ("bb.tar.gz", len(image), True)
+    assert info["properties"]["a"] == "b c" and info["properties"]["os"] == "X"
+    assert info["created_at"].startswith("2023-11-14T22:13:20")
     status, headers, body = server.request("GET", f"{IMAGES}/{fingerprint}/export")
     assert status == 200 and body == image
     assert headers["content-disposition"] == f"inline;filename={fingerprint}.tar.gz"
@@ -119,8 +119,8 @@ def test_out_of_range_image_dates_are_clamped(server: Daemon) -> None:
         file.size = len(text)
         tar.addfile(file, io.BytesIO(text))
     fingerprint = upload(server, out.getvalue())
-    [shown] = server.get(f"{IMAGES}?recursion=1")
-    assert (shown["created_at"], shown["expires_at"]) == ("9999-12-31T23:59:59Z", "0001-01-01T00:00:00Z")
+    [info] = server.get(f"{IMAGES}?recursion=1")
+    assert (info["created_at"], info["expires_at"]) == ("9999-12-31T23:59:59Z", "0001-01-01T00:00:00Z")
     remove(server, fingerprint)
 
 
@@ -137,16 +137,16 @@ def test_interrupted_upload_leaves_no_files(server: Daemon) -> None:
 
 def test_upload_to_full_disk_fails_without_leftovers(server: Daemon) -> None:
     assert server.process is not None
-    there = ["nsenter", "-t", str(server.process.pid), "--mount"]  # the daemon has mounts of its own
-    folder = str(server.directory / "images")
-    run("mkdir", "-p", folder)
-    run(*there, "mount", "-t", "tmpfs", "-o", "size=1m", "none", folder)
+    present = ["nsenter", "-t", str(server.process.pid), "--mount"]  # the daemon has mounts of its own
+    directory = str(server.directory / "images")
+    run("mkdir", "-p", directory)
+    run(*present, "mount", "-t", "tmpfs", "-o", "size=1m", "none", directory)
     try:
         with pytest.raises(ApiError, match=r"Failed to store the image in .*/images: No space left on device"):
             upload(server, another(4))
-        assert run(*there, "ls", "-A", folder) == ""
+        assert run(*present, "ls", "-A", directory) == ""
     finally:
-        run(*there, "umount", folder)
+        run(*present, "umount", directory)
     assert server.get(IMAGES) == []
 
 
@@ -210,13 +210,13 @@ def test_image_update_checks_etag(server: Daemon, image: bytes) -> None:
     url = f"{IMAGES}/{upload(server, image)}"
     _status, headers, _body = server.request("GET", url)
     server.patch(url, {"properties": {"note": "x"}, "public": True})
-    shown = server.get(url)
-    assert shown["public"] and shown["properties"]["note"] == "x" and shown["properties"]["os"] == "Busybox"
+    info = server.get(url)
+    assert info["public"] and info["properties"]["note"] == "x" and info["properties"]["os"] == "Busybox"
     body = json.dumps({"properties": {"only": "this"}}).encode()
     assert server.request("PUT", url, body, {"If-Match": headers["etag"]})[0] == 412
     assert server.request("PUT", url, body)[0] == 200
-    shown = server.get(url)
-    assert not shown["public"] and shown["properties"] == {"only": "this"}
+    info = server.get(url)
+    assert not info["public"] and info["properties"] == {"only": "this"}
     assert server.get(f"{IMAGES}?recursion=1&filter=public+eq+true") == []
     server.delete(url)
 
@@ -352,8 +352,8 @@ def test_untrusted_client_may_push_image_with_token(server: Daemon, tmp_path: Pa
             json.loads(untrusted_request(server, f"{operation}/wait?secret={secret}")[1])["metadata"]["err"][:24] == err
         )
         assert send(file, secret)[0] == 403  # The token is single-use.
-    shown = server.get(f"{IMAGES}/{fingerprint}")
-    assert (shown["public"], shown["properties"]["note"], shown["aliases"][0]["name"]) == (True, "x", "pushed")
+    info = server.get(f"{IMAGES}/{fingerprint}")
+    assert (info["public"], info["properties"]["note"], info["aliases"][0]["name"]) == (True, "x", "pushed")
     server.patch(f"{IMAGES}/{fingerprint}", {"public": False})
     assert (
         untrusted_request(server, f"{IMAGES}/{fingerprint}?secret={expect()}")[0] == 404

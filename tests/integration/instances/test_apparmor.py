@@ -33,8 +33,8 @@ class Box:
         self.api.patch(self.url, {"config": {key.replace("_", "."): value for key, value in config.items()}})
 
     def config(self) -> dict[str, str]:
-        found: dict[str, str] = self.api.get(self.url)["config"]
-        return found
+        result: dict[str, str] = self.api.get(self.url)["config"]
+        return result
 
     @property
     def init(self) -> int:
@@ -57,13 +57,13 @@ def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Ite
     name = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": name, "source": source, "config": getattr(request, "param", {})})
-    made = Box(server, name)
-    made.change("start")
-    yield made
-    if server.get(f"{made.url}")["status"] != "Stopped":
-        made.change("stop", force=True)
-    server.delete(made.url)
-    assert not made.file.exists() and not list(made.file.parents[1].glob(f"cache/*/lxd-{name}"))
+    created = Box(server, name)
+    created.change("start")
+    yield created
+    if server.get(f"{created.url}")["status"] != "Stopped":
+        created.change("stop", force=True)
+    server.delete(created.url)
+    assert not created.file.exists() and not list(created.file.parents[1].glob(f"cache/*/lxd-{name}"))
 
 
 def test_profile_is_loaded_only_while_container_runs(box: Box) -> None:

@@ -50,5 +50,5 @@ def test_export_of_another_cluster_is_refused(server: Daemon, fingerprint: str, 
 
 @pytest.mark.usefixtures("exports")
 def test_history_hides_the_signing_key(cluster: Cluster) -> None:
-    shown = cluster[3].command("history", "--object", "settings/secrets/backups.signing_key", "--diff").stdout
-    assert b"+(hidden)" in shown
+    info = cluster[3].command("history", "--object", "settings/secrets/backups.signing_key", "--diff").stdout
+    assert b"+(hidden)" in info

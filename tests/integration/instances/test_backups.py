@@ -27,14 +27,14 @@ def image_named_bb(server: Daemon, image: bytes) -> str:
 @pytest.fixture
 def name(server: Daemon, image_named_bb: str, request: pytest.FixtureRequest) -> Iterator[str]:
     """A stopped container whose `/root/mark` contains `now`, and `first` in its snapshot `before`."""
-    made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
-    body = {"name": made, "source": {"type": "image", "alias": image_named_bb}, "config": {"user.a": "1"}}
+    created = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
+    body = {"name": created, "source": {"type": "image", "alias": image_named_bb}, "config": {"user.a": "1"}}
     server.post("/1.0/containers", body | {"description": "mine"})
-    write(server, made, "first")
-    server.post(f"/1.0/containers/{made}/snapshots", {"name": "before"})
-    write(server, made, "now")
-    yield made
-    server.lxc("delete", "--force", made, check=False)
+    write(server, created, "first")
+    server.post(f"/1.0/containers/{created}/snapshots", {"name": "before"})
+    write(server, created, "now")
+    yield created
+    server.lxc("delete", "--force", created, check=False)
 
 
 def write(server: Daemon, name: str, text: str) -> None:
@@ -155,9 +155,9 @@ def test_import_overrides_name_and_pool(server: Daemon, name: str, tmp_path: Pat
     server.post("/1.0/storage-pools", {"name": "beside", "driver": "dir"})
     server.lxc("import", f"{tmp_path}/backup", "again", "--storage", "beside")
     assert (read_marker(server, "again"), read_marker(server, name)) == ("now", "since")
-    made, old = server.get("/1.0/containers/again"), server.get(f"/1.0/containers/{name}")
-    assert made["expanded_devices"]["root"] == old["expanded_devices"]["root"] | {"pool": "beside"}
-    assert made["config"]["volatile.eth0.hwaddr"] != old["config"]["volatile.eth0.hwaddr"]
+    created, old = server.get("/1.0/containers/again"), server.get(f"/1.0/containers/{name}")
+    assert created["expanded_devices"]["root"] == old["expanded_devices"]["root"] | {"pool": "beside"}
+    assert created["config"]["volatile.eth0.hwaddr"] != old["config"]["volatile.eth0.hwaddr"]
     server.lxc("restore", "again", "before")
     assert read_marker(server, "again") == "first"
     assert b"not found" in server.lxc("import", f"{tmp_path}/backup", "third", "--storage", "no", check=False).stderr
@@ -174,15 +174,15 @@ def test_list_rename_and_delete_backups(server: Daemon, name: str) -> None:
     server.post(here, {"name": "backup4", "container_only": True})
     server.post(here, {"name": ""})
     assert server.get(here) == [f"{here}/backup0", f"{here}/backup4", f"{here}/backup5"]
-    shown = server.get(f"{here}?recursion=1")
-    assert shown[0] == server.get(f"{here}/backup0")
-    assert {key: shown[0][key] for key in shown[0] if key != "creation_date"} == {
+    info = server.get(f"{here}?recursion=1")
+    assert info[0] == server.get(f"{here}/backup0")
+    assert {key: info[0][key] for key in info[0] if key != "creation_date"} == {
         "name": f"{name}/backup0",
         "expiry_date": "2030-01-02T03:04:05Z",
         "container_only": False,
         "optimized_storage": False,
     }
-    assert shown[1]["container_only"] and shown[1]["expiry_date"] == "0001-01-01T00:00:00Z"
+    assert info[1]["container_only"] and info[1]["expiry_date"] == "0001-01-01T00:00:00Z"
     server.post(f"{here}/backup0", {"name": "other"})
     assert server.request("GET", f"{here}/backup0/export")[0] == 404
     assert server.request("GET", f"{here}/other/export")[0] == 200
@@ -246,8 +246,8 @@ def test_invalid_backup_is_rejected_without_leftovers(server: Daemon, content: b
         import_backup(server, content)
     assert refusal.value.code == code
     assert server.request("GET", "/1.0/containers/x")[0] == 404
-    folder = server.directory / "backups"
-    assert not folder.exists() or not list(folder.iterdir())
+    directory = server.directory / "backups"
+    assert not directory.exists() or not list(directory.iterdir())
 
 
 def test_import_does_not_follow_symlink_in_tarball(server: Daemon, tmp_path: Path) -> None:
@@ -298,11 +298,11 @@ def large(server: Daemon) -> Iterator[str]:
 def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) -> None:
     server.put(f"/1.0/containers/{large}/state", {"action": "start"})
     assert server.request("POST", f"/1.0/containers/{large}/backups", {"name": "cut"})[0] == 202
-    folder = server.directory / "backups"
-    within(10, "packing", lambda: list(folder.iterdir()))
+    directory = server.directory / "backups"
+    within(10, "packing", lambda: list(directory.iterdir()))
     server.kill()
     server.start().wait_ready()
-    within(5, "the backup file is deleted", lambda: not list(folder.iterdir()))
+    within(5, "the backup file is deleted", lambda: not list(directory.iterdir()))
     within(5, "the backup record is deleted", lambda: server.get(f"/1.0/containers/{large}/backups") == [])
     assert server.get(f"/1.0/containers/{large}/state")["status"] == "Running"
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})

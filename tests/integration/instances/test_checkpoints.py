@@ -24,12 +24,12 @@ def counter(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) ->
     config = {"security.privileged": "true"} if request.param == "privileged" else {}
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": name, "source": source, "config": config})
-    made = Counter(server, name)
-    made.start()
-    yield made
-    if made.status_and_stateful()[0] != "Stopped":
-        made.change("stop", force=True)
-    server.delete(made.url)
+    created = Counter(server, name)
+    created.start()
+    yield created
+    if created.status_and_stateful()[0] != "Stopped":
+        created.change("stop", force=True)
+    server.delete(created.url)
 
 
 @requires_criu
@@ -63,9 +63,9 @@ def test_stateful_start_applies_current_limits(counter: Counter) -> None:
     counter.change("stop", stateful=True)
     counter.api.patch(counter.url, {"config": {"limits.memory": "200MB", "limits.processes": "", "limits.cpu": "1"}})
     counter.change("start", stateful=True)
-    found = limits_of(counter.api, name)
+    result = limits_of(counter.api, name)
     counter.change("restart", force=True)
-    assert found == limits_of(counter.api, name)
+    assert result == limits_of(counter.api, name)
 
 
 @requires_criu
@@ -125,7 +125,7 @@ def test_failed_restore_leaks_no_cgroups(counter: Counter) -> None:
     with pytest.raises(ApiError, match="Failed to start container"):
         counter.change("start", stateful=True)
     groups = f"lxd-node.*.{counter.url.rpartition('/')[2]}.*"
-    assert not [found for mount in detect().mounts() for found in mount.glob(groups)]
+    assert not [result for mount in detect().mounts() for result in mount.glob(groups)]
 
 
 @requires_criu

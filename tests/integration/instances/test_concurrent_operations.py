@@ -41,14 +41,14 @@ CANCELLED = "Operation cancelled by a client"
 @pytest.fixture(scope="module")
 def servers(directory: Path, image: bytes) -> Iterator[Cluster]:
     """A cluster of m1 and m2 with a pool per driver, and the standalone server m3 as the remote `other`."""
-    made = Cluster(directory / "o", 3, PREFIX + "o")
-    for member in made.members:
+    created = Cluster(directory / "o", 3, PREFIX + "o")
+    for member in created.members:
         member.program = [sys.executable, "-m", "tests.harness.gated_daemon"]
     try:
-        first, second, other = made.start().members
+        first, second, other = created.start().members
         profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
         first.bootstrap(storage_pools=[POOL], profiles=[profile])
-        made.join(second)
+        created.join(second)
         for member in (first, second):
             first.lxc("storage", "create", "cow", "btrfs", "size=1GiB", "--target", member.name)
         first.lxc("storage", "create", "cow", "btrfs")
@@ -60,9 +60,9 @@ def servers(directory: Path, image: bytes) -> Iterator[Cluster]:
         first.post("/1.0/images/aliases", {"name": "busybox", "target": fingerprint})
         create(first, "cow", running=False)  # The unpacked image stays in the pool.
         first.delete(URL)
-        yield made
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
@@ -86,23 +86,23 @@ def host_state(member: Daemon) -> set[str]:
     """Return the files, subvolumes, mounts, processes, stale epoll entries and operations of a server."""
     assert member.process is not None
     patterns = ("backups/*", "tmp/*", "images/*", "containers/*", "snapshots/*", "notes/*/*", "storage-pools/*/*/*")
-    found = {str(path.relative_to(member.mounted)) for one in patterns for path in member.mounted.glob(one)}
+    result = {str(path.relative_to(member.mounted)) for one in patterns for path in member.mounted.glob(one)}
     mounts = Path(f"/proc/{member.process.pid}/mounts").read_text().splitlines()
-    found |= {f"mount {line.split()[1]}" for line in mounts if str(member.directory) in line}
-    found |= {f"process {pid}" for pid in (*processes_of(member.directory), *children(member))}
-    found |= {f"epoll {entry}" for entry in stale_registrations(member.process.pid)}
+    result |= {f"mount {line.split()[1]}" for line in mounts if str(member.directory) in line}
+    result |= {f"process {pid}" for pid in (*processes_of(member.directory), *children(member))}
+    result |= {f"epoll {entry}" for entry in stale_registrations(member.process.pid)}
     listed = member.get("/1.0/operations")
-    return found | {*listed.get("running", ()), *listed.get("cancelling", ())}
+    return result | {*listed.get("running", ()), *listed.get("cancelling", ())}
 
 
 def children(member: Daemon) -> list[str]:
     """Return the PIDs of a daemon's children. Sandboxed commands do not inherit the mark of `processes_of`."""
     assert member.process is not None
-    found = []
+    result = []
     for file in Path(f"/proc/{member.process.pid}/task").glob("*/children"):
         with suppress(FileNotFoundError, ProcessLookupError):
-            found += file.read_text().split()
-    return found
+            result += file.read_text().split()
+    return result
 
 
 def wait_for_states(servers: Cluster, before: Sequence[set[str]]) -> None:

@@ -36,8 +36,8 @@ class Box:
         self.api.put(f"{self.url}/state", {"action": "stop", "force": True})
 
     def config(self) -> dict[str, str]:
-        found: dict[str, str] = self.api.get(self.url)["config"]
-        return found
+        result: dict[str, str] = self.api.get(self.url)["config"]
+        return result
 
     def run(self, *command: str) -> str:
         """Run a command and return its output."""
@@ -51,15 +51,15 @@ class Box:
 @pytest.fixture
 def boxes(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Any]:
     """A factory of containers, which are deleted afterwards."""
-    made: list[Box] = []
+    created: list[Box] = []
 
     def make(**fields: Any) -> Box:
-        box = Box(cluster, cluster_fingerprint, f"keys-{len(made)}")
-        made.append(box)
+        box = Box(cluster, cluster_fingerprint, f"keys-{len(created)}")
+        created.append(box)
         return box.create(**fields)
 
     yield make
-    for box in made:
+    for box in created:
         cluster[1].lxc("delete", "--force", box.name, check=False)
 
 
@@ -74,8 +74,8 @@ def test_kernel_limit_applies_to_all_processes(boxes: Any) -> None:
 def test_environment_change_affects_exec_but_not_init(boxes: Any) -> None:
     box = boxes(config={"environment.GONE": "start", "environment.KEPT": "start"})
     kept = {key: value for key, value in box.config().items() if key != "environment.GONE"}
-    shown = box.api.get(box.url)
-    fields = {key: shown[key] for key in ("devices", "profiles", "ephemeral", "description")}
+    info = box.api.get(box.url)
+    fields = {key: info[key] for key in ("devices", "profiles", "ephemeral", "description")}
     box.api.put(box.url, fields | {"config": kept | {"environment.KEPT": "now", "environment.NEW": "now"}})
     assert box.run("sh", "-c", "echo ${GONE-none} $KEPT $NEW $HOME").split() == ["none", "now", "now", "/root"]
     first = box.run("sh", "-c", "tr '\\0' '\\n' </proc/1/environ").splitlines()
@@ -147,18 +147,18 @@ def test_isolated_idmap_base_can_be_set(boxes: Any) -> None:
 @pytest.mark.extension("id_map_base")
 def test_allocated_idmap_avoids_explicit_base(boxes: Any) -> None:
     isolated = {"security.idmap.isolated": "true"}
-    found = [boxes(start=False, config=isolated)]
-    first = int(found[0].config()["volatile.idmap.base"])
-    found.append(boxes(start=False, config=isolated | {"security.idmap.base": str(first + 100_000)}))
-    found += [boxes(start=False, config=isolated) for _ in range(2)]
-    bases = sorted(int(box.config()["volatile.idmap.base"]) for box in found)
+    result = [boxes(start=False, config=isolated)]
+    first = int(result[0].config()["volatile.idmap.base"])
+    result.append(boxes(start=False, config=isolated | {"security.idmap.base": str(first + 100_000)}))
+    result += [boxes(start=False, config=isolated) for _ in range(2)]
+    bases = sorted(int(box.config()["volatile.idmap.base"]) for box in result)
     assert all(other - one >= 65536 for one, other in pairwise(bases)), bases
 
 
 def test_client_supplied_last_state_idmap_is_ignored(boxes: Any) -> None:
     shifted = '[{"Isuid":true,"Isgid":true,"Hostid":5,"Nsid":0,"Maprange":10}]'
-    for told in ("nonsense", shifted):
-        box = boxes(config={"volatile.last_state.idmap": told})
+    for reported in ("nonsense", shifted):
+        box = boxes(config={"volatile.last_state.idmap": reported})
         assert box.run("stat", "-c", "%u:%g", "/bin/busybox", "/root").split() == ["0:0", "0:0"]
 
 
@@ -224,7 +224,7 @@ def test_live_limits_match_limits_at_start_and_can_be_unset(boxes: Any, enforce:
     def read() -> dict[str, str]:
         return limits_of(box.api, box.name)
 
-    before, shown = read(), box.api.get(box.url)
+    before, info = read(), box.api.get(box.url)
     box.api.patch(box.url, {"config": LIMITS | {"limits.memory.enforce": enforce}})
     at_once = read()
     assert at_once["pids.max"] == "60"
@@ -232,7 +232,7 @@ def test_live_limits_match_limits_at_start_and_can_be_unset(boxes: Any, enforce:
     box.stop()
     box.start()
     assert read() == at_once
-    box.api.put(box.url, {key: shown[key] for key in ("config", "devices", "profiles", "ephemeral", "description")})
+    box.api.put(box.url, {key: info[key] for key in ("config", "devices", "profiles", "ephemeral", "description")})
     assert read() == before
 
 

@@ -23,15 +23,15 @@ def container(cluster: Cluster, image: bytes) -> Iterator[str]:
 @pytest.fixture
 def attach(cluster: Cluster, container: str) -> Iterator[Callable[[], Client]]:
     """A factory of attached clients, which are killed afterwards."""
-    made: list[Client] = []
+    created: list[Client] = []
 
     def make() -> Client:
-        made.append(Client(cluster[2], container))
-        made[-1].read_until(b"To detach from the console")
-        return made[-1]
+        created.append(Client(cluster[2], container))
+        created[-1].read_until(b"To detach from the console")
+        return created[-1]
 
     yield make
-    for client in made:
+    for client in created:
         client.close()
     within(5, "all sessions are closed", lambda: not sessions(cluster, "Running"))
 

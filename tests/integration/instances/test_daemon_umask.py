@@ -7,11 +7,11 @@ from tests.harness.servers import POOL, PREFIX
 
 
 def test_containers_do_not_inherit_daemon_umask(directory: Path, image: bytes) -> None:
-    made = Cluster(directory / "u", 1, PREFIX + "u", "10.97.0")
-    server = made[1]
+    created = Cluster(directory / "u", 1, PREFIX + "u", "10.97.0")
+    server = created[1]
     server.program = ["sh", "-c", 'umask 077; exec "$0" "$@"', *server.program]
     try:
-        made.start()
+        created.start()
         server.post("/1.0/storage-pools", POOL)
         root = {"root": {"type": "disk", "path": "/", "pool": "default"}}
         fingerprint = server.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
@@ -20,4 +20,4 @@ def test_containers_do_not_inherit_daemon_umask(directory: Path, image: bytes) -
         server.put("/1.0/containers/c1/state", {"action": "start"})
         assert server.lxc("exec", "-T", "c1", "--", "sh", "-c", "umask").stdout == b"0022\n"
     finally:
-        made.stop()
+        created.stop()

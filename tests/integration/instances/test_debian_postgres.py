@@ -28,10 +28,10 @@ def bank(cluster: Cluster) -> Iterator[PgbenchDatabase]:
     member = cluster[1]
     member.lxc("image", "import", str(debian()), "--alias", "debian")
     member.lxc("init", "debian", "bank", "--target", "m1")
-    made = PgbenchDatabase(member, "bank")
-    made.boot()
-    made.initialize()
-    yield made
+    created = PgbenchDatabase(member, "bank")
+    created.boot()
+    created.initialize()
+    yield created
     for name in ("bank", "branch"):
         member.lxc("delete", "--force", name, check=False)
 

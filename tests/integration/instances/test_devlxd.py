@@ -19,8 +19,8 @@ ABOUT = {"state": "", "api_version": "1.0", "instance_type": "container", "locat
 @pytest.fixture(scope="module")
 def fingerprint(cluster: Cluster, image: bytes) -> str:
     """The busybox image, stored only on the third member."""
-    found: str = cluster[3].call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
-    return found
+    result: str = cluster[3].call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    return result
 
 
 class Guest(RunningContainer):
@@ -28,8 +28,8 @@ class Guest(RunningContainer):
 
     @property
     def pid(self) -> int:
-        found: int = self.api.get(f"{self.url}/state")["pid"]
-        return found
+        result: int = self.api.get(f"{self.url}/state")["pid"]
+        return result
 
     @property
     def root(self) -> int:
@@ -58,11 +58,11 @@ Make = Callable[..., Guest]
 @pytest.fixture
 def make(cluster: Cluster, fingerprint: str) -> Iterator[Make]:
     """A factory of running containers, which are deleted afterwards."""
-    made: list[Guest] = []
+    created: list[Guest] = []
 
     def create(**config: str) -> Guest:
-        box = Guest(cluster, f"guest-{len(made)}")
-        made.append(box)
+        box = Guest(cluster, f"guest-{len(created)}")
+        created.append(box)
         body = {"name": box.name, "source": {"type": "image", "fingerprint": fingerprint}}
         config = {key.replace("_", "."): value for key, value in config.items()}
         box.api.post("/1.0/containers?target=m1", body | {"config": config})
@@ -70,7 +70,7 @@ def make(cluster: Cluster, fingerprint: str) -> Iterator[Make]:
         return box
 
     yield create
-    for box in made:
+    for box in created:
         box.api.lxc("delete", "--force", box.name, check=False)
 
 
@@ -97,9 +97,9 @@ def test_container_reads_cloud_init_keys_and_devices(make: Make) -> None:
     for key, value in keys.items():
         assert box.ask(f"/1.0/config/{key}") == (200, value.encode())
     assert box.ask("/1.0/config/cloud-init.none")[0] == 404
-    shown = box.api.get(box.url)
-    nic = shown["expanded_devices"]["eth0"] | {"hwaddr": shown["config"]["volatile.eth0.hwaddr"]}
-    assert box.read("/1.0/devices") == shown["expanded_devices"] | {"eth0": nic}
+    info = box.api.get(box.url)
+    nic = info["expanded_devices"]["eth0"] | {"hwaddr": info["config"]["volatile.eth0.hwaddr"]}
+    assert box.read("/1.0/devices") == info["expanded_devices"] | {"eth0": nic}
 
     before = box.ask("/1.0/meta-data")
     box.configure(**{"cloud-init.user-data": "other"})
@@ -134,8 +134,8 @@ def test_devlxd_serves_only_root_of_its_own_container(make: Make) -> None:
 def test_malformed_request_is_rejected_without_traceback(make: Make, request_line: bytes, status: int) -> None:
     box = make()
     before = box.holder.output()
-    answer = devlxd_client.send(box.pid, box.root, request_line + b"\r\nHost: l\r\n\r\n")
-    assert answer.startswith(b"HTTP/1.1 %d " % status), answer
+    response = devlxd_client.send(box.pid, box.root, request_line + b"\r\nHost: l\r\n\r\n")
+    assert response.startswith(b"HTTP/1.1 %d " % status), response
     assert "Traceback" not in box.holder.output()[len(before) :]
 
 
@@ -180,17 +180,17 @@ def test_config_and_device_changes_emit_events(make: Make, websocket: bool) -> N
         nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"}
         box.api.patch(box.url, {"devices": {"zz": {"type": "none"}, "eth0": nic | {"limits.ingress": "1Mbit"}}})
         for listener in (events, devices):
-            found = [next(listener)["metadata"] for _ in range(3)]
-            assert found[0] == {"action": "added", "name": "zz", "config": zero}
-            assert ("removed", "zz") in {(one["action"], one["name"]) for one in found}
-            updated = next(one for one in found if one["action"] == "updated")
+            result = [next(listener)["metadata"] for _ in range(3)]
+            assert result[0] == {"action": "added", "name": "zz", "config": zero}
+            assert ("removed", "zz") in {(one["action"], one["name"]) for one in result}
+            updated = next(one for one in result if one["action"] == "updated")
             assert updated["name"] == "eth0" and updated["config"]["limits.ingress"] == "1Mbit"
 
 
 def test_profile_change_emits_event(make: Make, cluster: Cluster) -> None:
     box = make()
-    shown = cluster[3].get("/1.0/profiles/default")
-    body = {key: shown[key] for key in ("config", "devices", "description")}
+    info = cluster[3].get("/1.0/profiles/default")
+    body = {key: info[key] for key in ("config", "devices", "description")}
     try:
         with devlxd_client.listen(box.pid, box.root) as events:
             cluster[3].put("/1.0/profiles/default", body | {"config": {"user.p": "x"}})
@@ -206,8 +206,8 @@ def test_public_image_export_requires_devlxd_images(make: Make, cluster: Cluster
     assert box.ask(path) == (403, b"not authorized\n")
     box.configure(security_devlxd_images="true")
     assert box.ask(path) == (404, b"not found\n")
-    shown = cluster[2].get(f"/1.0/images/{fingerprint}")
-    cluster[2].put(f"/1.0/images/{fingerprint}", {"public": True, "properties": shown["properties"]})
+    info = cluster[2].get(f"/1.0/images/{fingerprint}")
+    cluster[2].put(f"/1.0/images/{fingerprint}", {"public": True, "properties": info["properties"]})
     status, body = box.ask(path)
     assert status == 200 and hashlib.sha256(body).hexdigest() == fingerprint
     assert box.ask(f"/1.0/images/{fingerprint[:12]}/export")[0] == 404

@@ -177,8 +177,8 @@ def test_concurrent_execs_return_their_own_status(server: Daemon, container: str
         status, headers, _ = server.request("POST", f"/1.0/containers/{container}/exec", body)
         assert status == 202
         urls.append(headers["location"])
-    found = [server.get(f"{url}/wait")["metadata"]["return"] for url in urls]
-    assert found == list(range(8))
+    result = [server.get(f"{url}/wait")["metadata"]["return"] for url in urls]
+    assert result == list(range(8))
 
 
 NONSENSE = [
@@ -217,10 +217,10 @@ class PendingExec:
     ) -> None:
         body = {"command": ["sh", "-c", script], "wait-for-websocket": True} | fields
         path = f"/1.0/containers/{container}/exec"
-        made = (ask(path, body) if ask else json.loads(server.request("POST", path, body)[2]))["metadata"]
-        self.secrets: dict[str, str] = made["metadata"]["fds"]
+        created = (ask(path, body) if ask else json.loads(server.request("POST", path, body)[2]))["metadata"]
+        self.secrets: dict[str, str] = created["metadata"]["fds"]
         self._server = server
-        self.url = f"/1.0/operations/{made['id']}"
+        self.url = f"/1.0/operations/{created['id']}"
 
     def connect(self, names: Iterable[str], talk: Callable[[dict[str, WebSocketConnection]], Awaitable[None]]) -> None:
         """Connect the named websockets, run `talk` and then drop the connections."""
@@ -245,8 +245,8 @@ class PendingExec:
 
 def as_client(server: Daemon, keys: Path, path: str, body: object) -> Any:
     """Send a POST request with the client certificate in `keys` and return the response."""
-    shown = ("--cert", str(keys / "client.crt"), "--key", str(keys / "client.key"), "-d", json.dumps(body))
-    return json.loads(run(*host_of(server).enter, "curl", "-sk", *shown, f"https://{server.address}{path}"))
+    info = ("--cert", str(keys / "client.crt"), "--key", str(keys / "client.key"), "-d", json.dumps(body))
+    return json.loads(run(*host_of(server).enter, "curl", "-sk", *info, f"https://{server.address}{path}"))
 
 
 def test_removing_certificate_revokes_its_operation_secrets(server: Daemon, container: str, tmp_path: Path) -> None:
@@ -319,11 +319,11 @@ def test_interactive_command_is_killed_when_terminal_disconnects(
 @pytest.mark.cgroup("pids")
 def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     assert server.process is not None
-    folder = Path(f"/proc/{_daemon_pid(server)}/fd")
+    directory = Path(f"/proc/{_daemon_pid(server)}/fd")
     server.lxc("exec", "-T", container, "--", "true")
 
     def held() -> int:  # Skip Raft log files, which are opened on first write.
-        return sum(not one.readlink().is_relative_to(server.directory) for one in folder.iterdir())
+        return sum(not one.readlink().is_relative_to(server.directory) for one in directory.iterdir())
 
     before = within(5, "the descriptors can be counted", held)
     for _ in range(5):

@@ -44,8 +44,8 @@ def test_file_round_trip_keeps_content_owner_and_mode(server: Daemon, container:
     status, headers, body = get(server, container, "/root/big")
     assert (status, body == content) == (200, True)
     assert headers["content-disposition"] == "inline;filename=big"
-    shown = {name: headers[f"x-lxd-{name}"] for name in ("uid", "gid", "mode", "type")}
-    assert shown == {"uid": "1000", "gid": "1001", "mode": "0640", "type": "file"}
+    info = {name: headers[f"x-lxd-{name}"] for name in ("uid", "gid", "mode", "type")}
+    assert info == {"uid": "1000", "gid": "1001", "mode": "0640", "type": "file"}
     assert headers["content-length"] == str(len(content))
 
 

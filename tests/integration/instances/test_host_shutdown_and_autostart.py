@@ -18,19 +18,19 @@ _KEYS = {"priority": "autostart.priority", "delay": "autostart.delay", "stop_pri
 def containers(server: Daemon, image: bytes) -> Iterator[Any]:
     """A factory of running containers. They and their image are deleted afterwards."""
     fingerprint = server.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
-    made: list[str] = []
+    created: list[str] = []
 
     def make(name: str, **boot: str) -> None:
         source = {"type": "image", "fingerprint": fingerprint}
         config = {f"boot.{_KEYS.get(key, key)}": value for key, value in boot.items()}
         server.post("/1.0/containers", {"name": name, "source": source, "config": config})
         server.put(f"/1.0/containers/{name}/state", {"action": "start"})
-        made.append(name)
+        created.append(name)
 
     yield make
     if server.process is None or server.process.poll() is not None:
         server.start().wait_ready()
-    for name in made:
+    for name in created:
         server.lxc("delete", "--force", name, check=False)
     server.delete(f"/1.0/images/{fingerprint}")
 
@@ -47,14 +47,14 @@ def stopped_at(server: Daemon, name: str) -> float:
 
 def shut_down(server: Daemon, how: str) -> float:
     """Shut down the daemon with its containers and return the duration."""
-    began = time.monotonic()
+    started = time.monotonic()
     if how == "PWR":
         server.signal(signal.SIGPWR)
     else:
         server.command("shutdown")
     assert server.process is not None
     server.process.wait(20)
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
 @pytest.mark.extension("container_host_shutdown_timeout")
@@ -141,8 +141,8 @@ def test_failed_autostart_does_not_block_others(server: Daemon, containers: Any)
 
 def status(server: Daemon, name: str) -> str:
     """Return a container's status."""
-    found: str = server.get(f"/1.0/containers/{name}")["status"]
-    return found
+    result: str = server.get(f"/1.0/containers/{name}")["status"]
+    return result
 
 
 def seconds(text: str) -> float:

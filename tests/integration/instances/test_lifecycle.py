@@ -19,25 +19,25 @@ from tests.harness.daemons import ApiError, Daemon, within
 def fingerprint(server: Daemon, image: bytes) -> str:
     """Fingerprint of the busybox image, which has the alias `bb`."""
     done = server.call("POST", "/1.0/images", image)
-    found: str = done["metadata"]["fingerprint"]
-    server.post("/1.0/images/aliases", {"name": "bb", "target": found})
-    return found
+    result: str = done["metadata"]["fingerprint"]
+    server.post("/1.0/images/aliases", {"name": "bb", "target": result})
+    return result
 
 
 @pytest.fixture
 def name(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[str]:
     """A container name derived from the test's name. The container is deleted afterwards."""
-    made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
-    yield made
-    server.lxc("delete", "--force", made, check=False)
+    created = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
+    yield created
+    server.lxc("delete", "--force", created, check=False)
 
 
 def create(server: Daemon, name: str, **fields: Any) -> dict[str, Any]:
     """Create a container from the image `bb` and return its API representation."""
     source = {"type": "image", "alias": "bb"}
     server.post("/1.0/containers", {"name": name, "source": source} | fields)
-    shown: dict[str, Any] = server.get(f"/1.0/containers/{name}")
-    return shown
+    info: dict[str, Any] = server.get(f"/1.0/containers/{name}")
+    return info
 
 
 def change(server: Daemon, name: str, action: str, **fields: Any) -> Any:
@@ -91,8 +91,8 @@ def test_last_used_at_is_time_of_last_start(server: Daemon, name: str) -> None:
     assert create(server, name)["last_used_at"] == "1970-01-01T00:00:00Z"
     before = time.time()
     change(server, name, "start")
-    shown = server.get(f"/1.0/containers/{name}")["last_used_at"]
-    used = time.mktime(time.strptime(shown[:19], "%Y-%m-%dT%H:%M:%S")) - time.timezone
+    info = server.get(f"/1.0/containers/{name}")["last_used_at"]
+    used = time.mktime(time.strptime(info[:19], "%Y-%m-%dT%H:%M:%S")) - time.timezone
     assert before - 1 <= used <= time.time() + 1
 
 

@@ -20,15 +20,15 @@ def other_pool(server: Daemon) -> str:
 @pytest.fixture
 def name(server: Daemon, request: pytest.FixtureRequest) -> Iterator[str]:
     """An empty container whose `/mark` contains `now`, and `one` and `two` in the snapshots of those names."""
-    made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
-    server.post("/1.0/containers", {"name": made, "source": {"type": "none"}, "config": {"user.at": "start"}})
+    created = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
+    server.post("/1.0/containers", {"name": created, "source": {"type": "none"}, "config": {"user.at": "start"}})
     for moment in ("one", "two", "now"):
-        server.call("POST", f"/1.0/containers/{made}/files?path=/mark", moment.encode())
-        server.patch(f"/1.0/containers/{made}", {"config": {"user.at": moment}})
+        server.call("POST", f"/1.0/containers/{created}/files?path=/mark", moment.encode())
+        server.patch(f"/1.0/containers/{created}", {"config": {"user.at": moment}})
         if moment != "now":
-            server.post(f"/1.0/containers/{made}/snapshots", {"name": moment})
-    yield made
-    for one in (made, f"{made}-copy"):
+            server.post(f"/1.0/containers/{created}/snapshots", {"name": moment})
+    yield created
+    for one in (created, f"{created}-copy"):
         server.lxc("delete", "--force", one, check=False)
 
 
@@ -92,8 +92,8 @@ def test_copy_to_another_pool_includes_snapshots(server: Daemon, name: str, othe
     assert (volumes / f"containers/{name}-copy/rootfs/mark").read_text() == "now"
     assert (volumes / f"snapshots/{name}-copy/two/rootfs/mark").read_text() == "two"
     for one in ("", "/snapshots/one"):
-        shown = server.get(f"/1.0/containers/{name}-copy{one}")
-        assert shown["expanded_devices"]["root"]["pool"] == other_pool
+        info = server.get(f"/1.0/containers/{name}-copy{one}")
+        assert info["expanded_devices"]["root"]["pool"] == other_pool
     server.put(f"/1.0/containers/{name}-copy", {"restore": "one"})
     assert mark(server, f"{name}-copy") == "one"
     server.lxc("copy", f"{name}/two", f"{name}-again", "--storage", other_pool)

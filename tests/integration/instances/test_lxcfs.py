@@ -43,11 +43,11 @@ class Lxcfs:
 
 @pytest.fixture
 def own(server: Daemon, tmp_path: Path) -> Iterator[Lxcfs]:
-    made = Lxcfs(server, tmp_path)
-    made.start()
-    yield made
-    made.kill()
-    made.unmount()
+    created = Lxcfs(server, tmp_path)
+    created.start()
+    yield created
+    created.kill()
+    created.unmount()
 
 
 class Box:
@@ -69,14 +69,14 @@ class Box:
 @pytest.fixture
 def containers(server: Daemon, fingerprint: str) -> Iterator[Any]:
     """A factory of running containers, which are deleted afterwards."""
-    made: list[str] = []
+    created: list[str] = []
 
     def make(**config: str) -> Box:
-        made.append(f"fs-{len(made)}")
-        return Box(server, fingerprint, made[-1], **config)
+        created.append(f"fs-{len(created)}")
+        return Box(server, fingerprint, created[-1], **config)
 
     yield make
-    for name in made:
+    for name in created:
         server.lxc("delete", "--force", name, check=False)
 
 
@@ -97,7 +97,7 @@ def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, contain
     """The lxcfs files are bind mounts in the container, which would fail forever after a crash."""
     old = containers()
     within(10, "the container sees its limit", lambda: old.memory() == LIMIT)
-    said = server.output().count("lxcfs is not responding")
+    output = server.output().count("lxcfs is not responding")
     own.kill()
     new = containers()
     for box in (old, new):
@@ -106,4 +106,4 @@ def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, contain
     own.start()
     for box in (old, new):
         within(10, "the container sees its limit again", lambda box=box: box.memory() == LIMIT)
-    assert server.output().count("lxcfs is not responding") == said + 1
+    assert server.output().count("lxcfs is not responding") == output + 1

@@ -33,10 +33,10 @@ def content(member: Daemon, container: str, template: str) -> bytes:
 @pytest.mark.extension("container_edit_metadata")
 def test_metadata_and_templates_are_edited_through_any_member(cluster: Cluster, container: str) -> None:
     first, third = cluster[1], cluster[3]
-    shown = first.get(url(container))
-    assert set(shown) == {"architecture", "creation_date", "expiry_date", "properties", "templates"}
+    info = first.get(url(container))
+    assert set(info) == {"architecture", "creation_date", "expiry_date", "properties", "templates"}
     entry = {"when": ["start"], "create_only": False, "template": "mine.tpl", "properties": {"greeting": "hello"}}
-    changed = shown | {"properties": {"os": "Mine"}, "templates": shown["templates"] | {"/etc/mine": entry}}
+    changed = info | {"properties": {"os": "Mine"}, "templates": info["templates"] | {"/etc/mine": entry}}
     third.put(url(container), changed)
     assert first.get(url(container)) == changed
     before = first.get(f"{url(container)}/templates")
@@ -54,7 +54,7 @@ def test_metadata_and_templates_are_edited_through_any_member(cluster: Cluster, 
     fingerprint = done["metadata"]["fingerprint"]
     assert first.get(f"{IMAGES}/{fingerprint}")["properties"] == {"os": "Mine"}
     first.delete(f"{IMAGES}/{fingerprint}")
-    first.put(url(container), shown)
+    first.put(url(container), info)
     first.delete(url(container, "mine.tpl"))
     assert third.get(f"{url(container)}/templates") == before
 
@@ -66,8 +66,8 @@ def test_lxc_edits_metadata_and_templates(cluster: Cluster, container: str) -> N
     assert first.lxc("config", "template", "show", container, "empty.tpl").stdout == b"no longer\n"
     assert b"empty.tpl" in first.lxc("config", "template", "list", container).stdout
     first.lxc("config", "template", "delete", container, "empty.tpl")
-    shown = first.lxc("config", "metadata", "show", container).stdout
-    first.lxc("config", "metadata", "edit", container, stdin=shown + b"expiry_date: 5\n")
+    info = first.lxc("config", "metadata", "show", container).stdout
+    first.lxc("config", "metadata", "edit", container, stdin=info + b"expiry_date: 5\n")
     assert first.get(url(container))["expiry_date"] == 5
 
 

@@ -27,8 +27,8 @@ def outer(server: Daemon, image: bytes) -> Iterator[str]:
     }
     config = {"security.nesting": "true", "raw.lxc": f"lxc.init.cmd = {shutil.which('sleep')} infinity"}
     server.post("/1.0/containers", {"name": "outer", "source": {"type": "none"}, "config": config, "devices": devices})
-    for folder in ("etc", "proc", "sys", "dev", "tmp", "run", "root", "var", "var/lib", "var/tmp"):
-        _put(server, f"/{folder}", type="directory", mode="0755")
+    for directory in ("etc", "proc", "sys", "dev", "tmp", "run", "root", "var", "var/lib", "var/tmp"):
+        _put(server, f"/{directory}", type="directory", mode="0755")
     for link in ("bin", "sbin", "lib", "lib64"):
         _put(server, f"/{link}", f"usr/{link}".encode(), type="symlink")
     for name in ("passwd", "group", "ld.so.cache"):
@@ -66,8 +66,8 @@ def test_nested_container_runs(server: Daemon, outer: str) -> None:
     ):
         run(server, "lxc", *words.split())
     assert run(server, "lxc", "exec", "-T", "inner", "--", "hostname").stdout == b"inner\n"
-    shown = run(server, "lxc", "exec", "-T", "inner", "--", "cat", "/proc/self/uid_map").stdout.split()
-    assert shown == [b"0", b"65536", b"65536"]  # Relative to the outer container's ID map.
+    info = run(server, "lxc", "exec", "-T", "inner", "--", "cat", "/proc/self/uid_map").stdout.split()
+    assert info == [b"0", b"65536", b"65536"]  # Relative to the outer container's ID map.
     assert (
         run(server, "lxc", "exec", "-T", "inner", "--", "sh", "-c", "chown 5 /root && ls /dev/lxd").stdout == b"sock\n"
     )

@@ -143,8 +143,8 @@ def test_profile_schedules_snapshots_of_running_containers(cluster: Cluster, api
 
 
 def expiry(api: Daemon, name: str, container: str = "c1") -> str:
-    found: str = api.get(f"/1.0/instances/{container}/snapshots/{name}")["expires_at"]
-    return found
+    result: str = api.get(f"/1.0/instances/{container}/snapshots/{name}")["expires_at"]
+    return result
 
 
 @pytest.mark.extension("snapshot_expiry", "snapshot_expiry_creation")
@@ -152,8 +152,8 @@ def test_snapshots_are_deleted_when_they_expire(cluster: Cluster, api: Daemon, c
     api.lxc("config", "set", "c1", "snapshots.expiry=2H")
     for arguments in (["default"], ["kept", "--no-expiry"], ["edited"], ["cleared"]):
         api.lxc("snapshot", "c1", *arguments)
-    shown = api.get(f"{URL}/snapshots/default")
-    lifetime = datetime.fromisoformat(shown["expires_at"]) - datetime.fromisoformat(shown["created_at"])
+    info = api.get(f"{URL}/snapshots/default")
+    lifetime = datetime.fromisoformat(info["expires_at"]) - datetime.fromisoformat(info["created_at"])
     assert round(lifetime / timedelta(hours=1), 1) == 2
     assert expiry(api, "kept") == NEVER
 

@@ -21,12 +21,12 @@ def image_named_bb(server: Daemon, image: bytes) -> str:
 @pytest.fixture
 def name(server: Daemon, image_named_bb: str, request: pytest.FixtureRequest) -> Iterator[str]:
     """A stopped container whose `/root/mark` contains `first`. It is deleted afterwards."""
-    made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
-    body = {"name": made, "source": {"type": "image", "alias": image_named_bb}, "config": {"user.a": "1"}}
+    created = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
+    body = {"name": created, "source": {"type": "image", "alias": image_named_bb}, "config": {"user.a": "1"}}
     server.post("/1.0/containers", body)
-    write(server, made, "first")
-    yield made
-    server.lxc("delete", "--force", made, check=False)
+    write(server, created, "first")
+    yield created
+    server.lxc("delete", "--force", created, check=False)
 
 
 def write(server: Daemon, name: str, text: str) -> None:
@@ -54,13 +54,13 @@ def test_snapshot_captures_config_and_files(server: Daemon, name: str) -> None:
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     server.patch(f"/1.0/containers/{name}", {"config": {"user.a": "2"}, "description": "changed"})
     assert server.get(f"/1.0/containers/{name}/snapshots") == [f"/1.0/containers/{name}/snapshots/before"]
-    shown = server.get(f"/1.0/containers/{name}/snapshots/before")
-    assert server.get(f"/1.0/containers/{name}/snapshots?recursion=1") == [shown]
-    assert shown.pop("name") == f"{name}/before"
-    assert shown.pop("created_at") > was["created_at"]
-    assert shown.pop("expires_at") == "0001-01-01T00:00:00Z"
-    assert shown == {key: was[key] for key in shown}
-    assert set(shown) == {
+    info = server.get(f"/1.0/containers/{name}/snapshots/before")
+    assert server.get(f"/1.0/containers/{name}/snapshots?recursion=1") == [info]
+    assert info.pop("name") == f"{name}/before"
+    assert info.pop("created_at") > was["created_at"]
+    assert info.pop("expires_at") == "0001-01-01T00:00:00Z"
+    assert info == {key: was[key] for key in info}
+    assert set(info) == {
         *("architecture", "config", "devices", "ephemeral", "profiles", "stateful", "last_used_at"),
         *("expanded_config", "expanded_devices"),
     }
@@ -97,8 +97,8 @@ def test_restore_reverts_files_and_config(server: Daemon, name: str) -> None:
     server.put(f"/1.0/containers/{name}", {"restore": "before"})
     assert mark(server, name) == "first"
     assert server.get(f"/1.0/containers/{name}") == was
-    for shown in (server.get(volume), server.get(f"{volume}/before")):
-        assert (shown["config"], shown["description"]) == ({"user.a": "1"}, "first")
+    for info in (server.get(volume), server.get(f"{volume}/before")):
+        assert (info["config"], info["description"]) == ({"user.a": "1"}, "first")
     write(server, name, "third")
     server.put(f"/1.0/containers/{name}", {"restore": f"{name}/before"})
     assert mark(server, name) == "first"
@@ -288,11 +288,11 @@ def test_copy_of_running_container_is_point_in_time(server: Daemon, name: str, w
         copied = f"{name[:40]}-{what}{number}"
         if what == "snapshot":
             server.post(f"/1.0/containers/{name}/snapshots", {"name": copied})
-            made = volumes / "snapshots" / name / copied
+            created = volumes / "snapshots" / name / copied
         else:
             server.post("/1.0/containers", {"name": copied, "source": {"type": "copy", "source": name}})
-            made = volumes / "containers" / copied
-        texts = [(made / f"rootfs/{place}/count").read_text() for place in _PLACES]
+            created = volumes / "containers" / copied
+        texts = [(created / f"rootfs/{place}/count").read_text() for place in _PLACES]
         if what == "copy":
             server.lxc("delete", copied)
         counts = [int(text) for text in texts if text]

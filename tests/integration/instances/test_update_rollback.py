@@ -40,26 +40,26 @@ cli.main()
 @pytest.fixture(scope="module")
 def refusing(directory: Path) -> Iterator[Daemon]:
     """A server on which updates fail after three seconds. Stop reports commit only during such an update."""
-    made = Cluster(directory / "r", 1, PREFIX + "r")
-    made[1].program = [sys.executable, "-c", _REFUSING]
+    created = Cluster(directory / "r", 1, PREFIX + "r")
+    created[1].program = [sys.executable, "-c", _REFUSING]
     try:
-        made.start()
-        made[1].post("/1.0/storage-pools", POOL)
-        made[1].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
-        yield made[1]
+        created.start()
+        created[1].post("/1.0/storage-pools", POOL)
+        created[1].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+        yield created[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 @contextmanager
 def _refused_update(server: Daemon, path: str) -> Iterator[None]:
     """Run the block between the commit of an update and its rollback."""
     with ThreadPoolExecutor() as threads:
-        answer = threads.submit(server.patch, path, {"config": {"user.refused": "yes"}})
+        response = threads.submit(server.patch, path, {"config": {"user.refused": "yes"}})
         within(10, "the update is committed", lambda: "user.refused" in server.get(path)["config"])
         yield
         with pytest.raises(ApiError, match="the host refuses"):
-            answer.result()
+            response.result()
     assert "user.refused" not in server.get(path)["config"]
 
 
@@ -68,8 +68,8 @@ def test_rollback_keeps_concurrent_root_volume_change(refusing: Daemon) -> None:
     refusing.post("/1.0/containers", {"name": "kept", "source": {"type": "none"}})
     with _refused_update(refusing, "/1.0/containers/kept"):
         refusing.patch(volume, {"description": "meanwhile", "config": {"user.mine": "yes"}})
-    found = refusing.get(volume)
-    assert (found["description"], found["config"].get("user.mine")) == ("meanwhile", "yes")
+    result = refusing.get(volume)
+    assert (result["description"], result["config"].get("user.mine")) == ("meanwhile", "yes")
 
 
 def test_rollback_keeps_concurrent_stop_report(refusing: Daemon, image: bytes) -> None:
@@ -82,8 +82,8 @@ def test_rollback_keeps_concurrent_stop_report(refusing: Daemon, image: bytes) -
     within(10, "the stop report is queued", lambda: "failed to record container state" in refusing.output())
     with _refused_update(refusing, path):
         pass
-    found = refusing.get(path)
-    assert (found["status"], found["config"]["volatile.last_state.power"]) == ("Stopped", "STOPPED")
+    result = refusing.get(path)
+    assert (result["status"], result["config"]["volatile.last_state.power"]) == ("Stopped", "STOPPED")
 
 
 def test_rollback_keeps_concurrent_custom_volume_rename(refusing: Daemon) -> None:

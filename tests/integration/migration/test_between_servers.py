@@ -112,11 +112,11 @@ def test_both_ends_report_progress(pair: tuple[Daemon, Daemon]) -> None:
         server.delete("/1.0/containers/poke")
 
     watching = (Monitor(server, "operation", partial(poke, server)) for server in pair)
-    with next(watching) as here, next(watching) as there:
+    with next(watching) as here, next(watching) as present:
         one.lxc("copy", "this:far", "other:far")
-        for heard in (here, there):
-            told = [(event["metadata"] or {}).get("fs_progress", "") for event in heard.events()]
-            assert any(re.fullmatch(r"far: 3\d\.\d\dMB \(\d+\.\d\d[MG]B/s\)", text) for text in told), told
+        for received in (here, present):
+            reported = [(event["metadata"] or {}).get("fs_progress", "") for event in received.events()]
+            assert any(re.fullmatch(r"far: 3\d\.\d\dMB \(\d+\.\d\d[MG]B/s\)", text) for text in reported), reported
     other.lxc("delete", "far")
     one.lxc("delete", "far")
 
@@ -161,9 +161,9 @@ def test_btrfs_to_dir_falls_back_to_rsync(pair: tuple[Daemon, Daemon]) -> None:
     one.lxc("init", "bb", "files", "--storage", "fast")
     one.call("POST", "/1.0/containers/files/files?path=/root/large", os.urandom(4_000_000))
     one.lxc("storage", "set", "fast", "rsync.bwlimit", "2MB")
-    began = time.monotonic()
+    started = time.monotonic()
     one.lxc("copy", "this:files", "other:files", "--storage", "default")
-    assert time.monotonic() - began > 2
+    assert time.monotonic() - started > 2
     other.lxc("copy", "files", "back", "--storage", "default")
     other.lxc("remote", "add", "first", one.address, "--accept-certificate", f"--password={PASSWORD}")
     other.lxc("copy", "back", "first:back", "--storage", "fast")
@@ -240,8 +240,8 @@ def test_container_waiting_for_push_can_be_deleted(pair: tuple[Daemon, Daemon]) 
 def test_container_with_stalled_source_can_be_deleted(pair: tuple[Daemon, Daemon]) -> None:
     _one, other = pair
     wanted = {"name": "stalls", "architecture": "x86_64", "source": {"type": "migration", "mode": "push"}}
-    made = json.loads(other.request("POST", "/1.0/containers", wanted)[2])["metadata"]
-    trio.run(stall, other, made, lambda: other.delete("/1.0/containers/stalls"))
+    created = json.loads(other.request("POST", "/1.0/containers", wanted)[2])["metadata"]
+    trio.run(stall, other, created, lambda: other.delete("/1.0/containers/stalls"))
     assert other.get("/1.0/containers") == []
     assert not (other.directory / "storage-pools/default/containers/stalls").exists()
 
@@ -300,13 +300,13 @@ def test_stalled_volume_receive_can_be_cancelled(pair: tuple[Daemon, Daemon], re
     if refresh:
         server.post(url, {"name": "stalls"})
     wanted = {"name": "stalls", "source": {"type": "migration", "mode": "push", "refresh": refresh}}
-    made = json.loads(server.request("POST", url, wanted)[2])["metadata"]
+    created = json.loads(server.request("POST", url, wanted)[2])["metadata"]
 
     def give_up() -> None:
-        server.lxc("operation", "delete", made["id"])
-        assert server.get(f"/1.0/operations/{made['id']}/wait")["status"] == "Cancelled"
+        server.lxc("operation", "delete", created["id"])
+        assert server.get(f"/1.0/operations/{created['id']}/wait")["status"] == "Cancelled"
 
-    trio.run(stall, server, made, give_up)
+    trio.run(stall, server, created, give_up)
     if refresh:
         server.delete(f"{url}/stalls")
     assert f"{url}/stalls" not in server.get(url)

@@ -48,8 +48,8 @@ class MovingContainer:
     def check(self, member: int, pool: str = "fast", name: str = "c1") -> None:
         wanted = {f"snapshots/{name}/{one}": files for one, files in self.snapshots.items()}
         for volume, files in (wanted | {f"containers/{name}": self.files}).items():
-            folder = self.cluster[member].mounted / "storage-pools" / pool / volume / "rootfs/root"
-            is_same = {path.name: path.read_bytes() for path in folder.iterdir()} == files
+            directory = self.cluster[member].mounted / "storage-pools" / pool / volume / "rootfs/root"
+            is_same = {path.name: path.read_bytes() for path in directory.iterdir()} == files
             assert is_same, volume
 
     def cached(self, member: int) -> list[Path]:
@@ -107,9 +107,9 @@ def test_incremental_move_is_complete_after_restore_or_third_member(c1: MovingCo
 
 def test_reflinked_file_is_not_transferred_again(c1: MovingContainer) -> None:
     c1.move(3)
-    folder = c1.cluster[3].mounted / "storage-pools/fast/containers/c1/rootfs/root"
-    run("cp", "--reflink=always", str(folder / "large"), str(folder / "copy"))
-    (folder / "large").unlink()
+    directory = c1.cluster[3].mounted / "storage-pools/fast/containers/c1/rootfs/root"
+    run("cp", "--reflink=always", str(directory / "large"), str(directory / "copy"))
+    (directory / "large").unlink()
     c1.files["copy"] = c1.files.pop("large")
     assert c1.move(2) < SMALL
     assert c1.move(3) < SMALL

@@ -21,10 +21,10 @@ def test_live_migration_resumes_processes(pair: tuple[Daemon, Daemon], counter: 
     reached = counter.count()
     pair[0].lxc("move", "this:c", "other:c", "--mode", mode, timeout=400)
     assert pair[0].get("/1.0/containers") == []
-    there = Counter(pair[1], "c")
-    assert there.status_and_stateful() == ("Running", False)
-    there.wait_until_past(reached)
-    assert there.run("wget -qO- http://127.0.0.1:7000/count") == 0
+    present = Counter(pair[1], "c")
+    assert present.status_and_stateful() == ("Running", False)
+    present.wait_until_past(reached)
+    assert present.run("wget -qO- http://127.0.0.1:7000/count") == 0
 
 
 def test_source_crash_keeps_container_and_deletes_checkpoint(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
@@ -70,9 +70,9 @@ def test_stateful_snapshot_survives_migration(pair: tuple[Daemon, Daemon], count
 
     reached = counter.count()
     one.lxc("move", "this:c", "other:c", timeout=400)
-    there = Counter(other, "c")
-    there.wait_until_past(reached)
-    assert other.get(f"{there.url}/snapshots/s")["stateful"] is True
+    present = Counter(other, "c")
+    present.wait_until_past(reached)
+    assert other.get(f"{present.url}/snapshots/s")["stateful"] is True
     other.lxc("restore", "c", "s", "--stateful", timeout=400)
-    assert 3 < there.count() < reached
-    there.wait_until_past(there.count())
+    assert 3 < present.count() < reached
+    present.wait_until_past(present.count())

@@ -30,13 +30,13 @@ ON_BTRFS = {"devices": {"root": {"type": "disk", "path": "/", "pool": "fast"}}}
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Two members. A third would overload the lab's emulated CPUs."""
-    made = Cluster(directory / "c", 2, PREFIX + "c")
+    created = Cluster(directory / "c", 2, PREFIX + "c")
     try:
-        made.start().form(storage_pools=[POOL, FAST], networks=[BRIDGE], profiles=[PROFILE])
-        run(*host_of(made[1]).enter, "ip", "link", "add", "br9", "type", "bridge")
-        yield made
+        created.start().form(storage_pools=[POOL, FAST], networks=[BRIDGE], profiles=[PROFILE])
+        run(*host_of(created[1]).enter, "ip", "link", "add", "br9", "type", "bridge")
+        yield created
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
@@ -44,9 +44,9 @@ def counter(cluster: Cluster, cluster_fingerprint: str, request: pytest.FixtureR
     """A counter container on m1, managed through m2. The parameter adds request fields."""
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     cluster[2].post("/1.0/containers?target=m1", {"name": "c", "source": source, **request.param})
-    made = Counter(cluster[2], "c")
-    made.start()
-    yield made
+    created = Counter(cluster[2], "c")
+    created.start()
+    yield created
     cluster[2].lxc("delete", "--force", "c")
 
 
@@ -57,8 +57,8 @@ def has_missed_nothing(counter: Counter) -> bool:
 
 
 def where(counter: Counter) -> tuple[str, str]:
-    found = counter.api.get(counter.url)
-    return found["location"], found["status"]
+    result = counter.api.get(counter.url)
+    return result["location"], result["status"]
 
 
 PRIVILEGED = {"config": {"security.privileged": "true"}}
@@ -122,8 +122,8 @@ def test_pre_copy_transfers_memory_while_container_runs(cluster: Cluster, counte
     assert where(counter) == ("m2", "Running")
     counter.wait_until_past(reached)
     assert has_missed_nothing(counter)
-    (found,) = re.findall(r"checkpointed container memory incrementally .*pages=\[(.*?)\]", cluster[1].output())
-    *rounds, last = (int(number) for number in found.split(", "))
+    (result,) = re.findall(r"checkpointed container memory incrementally .*pages=\[(.*?)\]", cluster[1].output())
+    *rounds, last = (int(number) for number in result.split(", "))
     assert len(rounds) >= 2 and rounds[0] > 1000 and last < rounds[0] / 4
 
 
@@ -233,8 +233,8 @@ def test_client_sees_source_side_transfer_error(cluster: Cluster, counter: Count
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
 def test_container_resumes_on_source_when_target_hangs(cluster: Cluster, counter: Counter) -> None:
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
-    there, here = (cluster[number].directory / "storage-pools/default/containers/c" for number in (2, 1))
-    within(60, "the restore has begun on the target", (there / "state/restore.log").exists)
+    present, here = (cluster[number].directory / "storage-pools/default/containers/c" for number in (2, 1))
+    within(60, "the restore has begun on the target", (present / "state/restore.log").exists)
     daemon, count = process_of(cluster[2]), here / "rootfs/root/count"
     daemon.suspend()
     try:
@@ -245,7 +245,7 @@ def test_container_resumes_on_source_when_target_hangs(cluster: Cluster, counter
     assert "Lost contact with target member m2" in cluster[1].get(f"{move['location']}/wait")["err"]
     within(20, "the container is Running on m1", lambda: where(counter) == ("m1", "Running"))
     assert has_missed_nothing(counter)
-    within(30, "the target has deleted its copy", lambda: not there.exists())
+    within(30, "the target has deleted its copy", lambda: not present.exists())
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)

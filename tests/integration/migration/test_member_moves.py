@@ -13,22 +13,22 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 def fingerprint(cluster: Cluster) -> str:
     """An image on the first member that is large enough to interrupt a move."""
     done = cluster[1].call("POST", "/1.0/images", unified(assemble(find_busybox(), padding=24)))
-    found: str = done["metadata"]["fingerprint"]
-    return found
+    result: str = done["metadata"]["fingerprint"]
+    return result
 
 
 @pytest.fixture
 def name(cluster: Cluster, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[str]:
     """A container on the second member with the snapshot `before`. It is deleted afterwards."""
-    made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
+    created = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     source = {"type": "image", "fingerprint": fingerprint}
     config = {"security.idmap.isolated": "true"}
-    cluster[1].post("/1.0/containers?target=m2", {"name": made, "source": source, "config": config})
-    cluster[1].call("POST", f"/1.0/containers/{made}/files?path=/root/mark", b"first", {"X-LXD-uid": "1000"})
-    cluster[1].post(f"/1.0/containers/{made}/snapshots", {"name": "before"})
-    cluster[1].call("POST", f"/1.0/containers/{made}/files?path=/root/mark", b"second")
-    yield made
-    for one in (made, f"{made}-new"):
+    cluster[1].post("/1.0/containers?target=m2", {"name": created, "source": source, "config": config})
+    cluster[1].call("POST", f"/1.0/containers/{created}/files?path=/root/mark", b"first", {"X-LXD-uid": "1000"})
+    cluster[1].post(f"/1.0/containers/{created}/snapshots", {"name": "before"})
+    cluster[1].call("POST", f"/1.0/containers/{created}/files?path=/root/mark", b"second")
+    yield created
+    for one in (created, f"{created}-new"):
         cluster[1].lxc("delete", "--force", one, check=False)
 
 
@@ -101,8 +101,8 @@ def test_crash_during_move_leaves_one_complete_container(cluster: Cluster, name:
 
     def is_whole() -> bool:
         location = cluster[1].get(f"/1.0/containers/{name}")["location"]
-        here, there = (2, 3) if location == "m2" else (3, 2)
-        return volumes(cluster[here], name) == [True, True] and volumes(cluster[there], name) == [False, False]
+        here, present = (2, 3) if location == "m2" else (3, 2)
+        return volumes(cluster[here], name) == [True, True] and volumes(cluster[present], name) == [False, False]
 
     within(15, "exactly one complete container exists", is_whole)
     within(20, "the container starts", lambda: cluster[1].put(f"/1.0/containers/{name}/state", {"action": "start"}))
@@ -131,13 +131,13 @@ def test_writes_acknowledged_during_move_are_kept(cluster: Cluster, name: str, f
     """Writes that could be lost must fail."""
     files = f"/1.0/containers/{name}/{folder}"
     move = cluster[1].request("POST", f"/1.0/containers/{name}?target=m3", {"name": name, "migration": True})[1]
-    answers: dict[str, tuple[int, bytes]] = {}
+    responses: dict[str, tuple[int, bytes]] = {}
     while cluster[1].get(f"{move['location']}")["status"] == "Running":
-        status, _headers, body = cluster[1].request("POST", f"{files}{below}{len(answers)}", b"x")
-        answers[str(len(answers))] = status, body
+        status, _headers, body = cluster[1].request("POST", f"{files}{below}{len(responses)}", b"x")
+        responses[str(len(responses))] = status, body
     assert cluster[1].get(f"{move['location']}/wait")["err"] == ""
-    acknowledged = {number for number, (status, _) in answers.items() if status == 200}
+    acknowledged = {number for number, (status, _) in responses.items() if status == 200}
     assert acknowledged - set(cluster[1].get(files)) == set()
-    assert any(b"it is being moved" in body for _, body in answers.values())
-    in_vain = set(cluster[1].get(files)) & (answers.keys() - acknowledged)
+    assert any(b"it is being moved" in body for _, body in responses.values())
+    in_vain = set(cluster[1].get(files)) & (responses.keys() - acknowledged)
     assert len(in_vain) <= 1, "only the in-flight write may be unacknowledged: tar fails on files that change"

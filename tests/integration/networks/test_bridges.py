@@ -40,12 +40,12 @@ def test_invalid_network_fails_with_lxd_error_message(server: Daemon, body: obje
 
 def test_new_network_gets_free_subnets_and_nat(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "br1"})
-    shown = server.get(f"{NETWORKS}/br1")
-    subnet = ipaddress.ip_interface(shown["config"]["ipv4.address"])
+    info = server.get(f"{NETWORKS}/br1")
+    subnet = ipaddress.ip_interface(info["config"]["ipv4.address"])
     assert subnet in ipaddress.ip_network("10.0.0.0/8") and subnet.network.prefixlen == 24
-    assert shown["config"]["ipv4.nat"] == "true" and shown["config"]["ipv6.address"].startswith("fd42:")
-    assert (shown["status"], shown["locations"], shown["managed"]) == ("Created", ["none"], True)
-    assert addresses(server, "br1") == {shown["config"]["ipv4.address"], shown["config"]["ipv6.address"]}
+    assert info["config"]["ipv4.nat"] == "true" and info["config"]["ipv6.address"].startswith("fd42:")
+    assert (info["status"], info["locations"], info["managed"]) == ("Created", ["none"], True)
+    assert addresses(server, "br1") == {info["config"]["ipv4.address"], info["config"]["ipv6.address"]}
     assert f"ip saddr {subnet.network} ip daddr != {subnet.network} masquerade" in inside(
         server, "nft", "list", "ruleset"
     )
@@ -63,9 +63,9 @@ def test_network_that_fails_to_start_leaves_nothing(server: Daemon) -> None:
 
 def test_unmanaged_interfaces_are_listed(server: Daemon) -> None:
     assert server.get(NETWORKS) == [f"{NETWORKS}/{name}" for name in ("lxdbr0", "eth0", "lo")]
-    shown = {one["name"]: one for one in server.get(f"{NETWORKS}?recursion=1")}
-    assert (shown["lo"]["type"], shown["lo"]["managed"], shown["lo"]["locations"]) == ("loopback", False, None)
-    assert (shown["lxdbr0"]["type"], shown["lxdbr0"]["managed"]) == ("bridge", True)
+    info = {one["name"]: one for one in server.get(f"{NETWORKS}?recursion=1")}
+    assert (info["lo"]["type"], info["lo"]["managed"], info["lo"]["locations"]) == ("loopback", False, None)
+    assert (info["lxdbr0"]["type"], info["lxdbr0"]["managed"]) == ("bridge", True)
     assert server.get(f"{NETWORKS}/eth0")["config"] == {}
     for missing in (f"{NETWORKS}/nothing", f"{NETWORKS}/nothing/state", f"{NETWORKS}/eth0/leases"):
         with pytest.raises(ApiError) as refused:
@@ -180,8 +180,8 @@ def test_network_is_created_on_all_members_in_one_request(cluster: Cluster) -> N
     chosen = cluster[1].get(f"{NETWORKS}/one")["config"]["ipv4.address"]
     for member in cluster.members:
         assert addresses(member, "one") == {chosen}
-        shown = member.get(f"{NETWORKS}/one")
-        assert (shown["status"], shown["locations"]) == ("Created", ["m1", "m2", "m3"])
+        info = member.get(f"{NETWORKS}/one")
+        assert (info["status"], info["locations"]) == ("Created", ["m1", "m2", "m3"])
     cluster[3].patch(f"{NETWORKS}/one", {"config": {"bridge.mtu": "1280"}})
     assert [member.get(f"{NETWORKS}/one/state")["mtu"] for member in cluster.members] == [1280] * 3
     with pytest.raises(ApiError, match="Renaming a network not supported in LXD clusters"):
@@ -319,8 +319,8 @@ def test_vxlan_tunnel_connects_members_over_named_interface(cluster: Cluster) ->
     cluster[1].post(NETWORKS, {"name": "wide", "config": QUIET | {f"tunnel.t.{key}": tunnel[key] for key in tunnel}})
     for number, member in enumerate(cluster.members, 1):
         (link,) = json.loads(inside(member, "ip", "-j", "-d", "link", "show", "wide-t"))
-        found = link["linkinfo"]["info_data"]
-        assert (link["master"], found["link"], found["id"], found["group"]) == ("wide", "eth0", 42, "239.0.0.42")
+        result = link["linkinfo"]["info_data"]
+        assert (link["master"], result["link"], result["id"], result["group"]) == ("wide", "eth0", 42, "239.0.0.42")
         inside(member, "ip", "address", "add", f"192.168.77.{number}/24", "dev", "wide")
     for target in ("192.168.77.2", "192.168.77.3"):
         inside(cluster[1], "ping", "-c", "1", "-w", "10", "-i", "0.2", target)

@@ -29,18 +29,18 @@ def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, clu
     devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "fan0", "name": "eth0"}}
     names = ("here", "beside", "there")
     source = {"type": "image", "fingerprint": cluster_fingerprint}
-    found = {}
+    result = {}
     for name, member in zip(names, ("m1", "m1", "m2"), strict=True):
         cluster[3].post(f"/1.0/containers?target={member}", {"name": name, "source": source, "devices": devices})
         cluster[3].put(f"/1.0/containers/{name}/state", {"action": "start"})
     for name, part in zip(names, ("240.1.0.", "240.1.0.", "240.2.0."), strict=True):
 
         def address(name: str = name, part: str = part) -> str:
-            shown = cluster[3].get(f"/1.0/containers/{name}/state")["network"]["eth0"]["addresses"]
-            return next((str(one["address"]) for one in shown if one["address"].startswith(part)), "")
+            info = cluster[3].get(f"/1.0/containers/{name}/state")["network"]["eth0"]["addresses"]
+            return next((str(one["address"]) for one in info if one["address"].startswith(part)), "")
 
-        found[name] = within(20, f"{name} has an address in its member's subnet", address)
-    for name, target in (("here", found["beside"]), ("here", found["there"]), ("there", found["here"])):
+        result[name] = within(20, f"{name} has an address in its member's subnet", address)
+    for name, target in (("here", result["beside"]), ("here", result["there"]), ("there", result["here"])):
         cluster[3].lxc("exec", "-T", name, "--", "ping", "-c", "2", "-w", "5", target)
     cluster[3].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", host_of(cluster[3]).address)
     assert cluster[1].get(f"{NETWORKS}/fan0/state")["mtu"] == 1450

@@ -155,8 +155,8 @@ def forwarded(server: Daemon, frames: dict[str, bytes] = FRAMES) -> set[str]:
 
 def wait_for_addresses(server: Daemon, *addresses: str) -> None:
     def has_all() -> bool:
-        found = server.get(f"{URL}/state")["network"]["eth0"]["addresses"]
-        return set(addresses) <= {one["address"] for one in found}
+        result = server.get(f"{URL}/state")["network"]["eth0"]["addresses"]
+        return set(addresses) <= {one["address"] for one in result}
 
     within(30, f"the guest has {addresses}", has_all)
 

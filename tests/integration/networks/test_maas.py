@@ -19,9 +19,9 @@ KEYS = ("maas.api.url", "maas.api.key")
 @pytest.fixture
 def known(cluster: Cluster) -> Iterator[FakeMaas]:
     """A fake MAAS that knows the members as host-m1 to host-m3."""
-    with maas.serve(host_of(cluster[1]), [f"host-{member.name}" for member in cluster.members]) as made:
-        use(cluster, made)
-        yield made
+    with maas.serve(host_of(cluster[1]), [f"host-{member.name}" for member in cluster.members]) as created:
+        use(cluster, created)
+        yield created
         forget(cluster)
 
 
@@ -48,8 +48,8 @@ def create(member: Daemon, name: str, target: str, devices: dict[str, Any], **mo
 
 
 def address(member: Daemon, url: str, device: str = "eth0") -> str:
-    found: str = member.get(url)["config"][f"volatile.{device}.hwaddr"]
-    return found
+    result: str = member.get(url)["config"][f"volatile.{device}.hwaddr"]
+    return result
 
 
 @pytest.mark.extension("maas_network")
@@ -63,21 +63,21 @@ def test_maas_device_follows_container_changes(cluster: Cluster, known: FakeMaas
     cluster[3].patch(url, {"devices": {"eth0": first | {"maas.subnet.ipv6": "containers-v6"}, "backup": both}})
     backup = address(cluster[3], url, "backup")
     subnets = {"containers": "10.95.0.129", "containers-v6": "fd00:20::1"}
-    there = {"eth0": (eth0, subnets), "eth1": (backup, {"backup": "10.95.0.73"})}
-    assert known.devices == {"one": ("host-m2", there)}
+    present = {"eth0": (eth0, subnets), "eth1": (backup, {"backup": "10.95.0.73"})}
+    assert known.devices == {"one": ("host-m2", present)}
 
     cluster[1].post(url, {"name": "two"})
-    assert known.devices == {"two": ("host-m2", there)}
+    assert known.devices == {"two": ("host-m2", present)}
     url = "/1.0/containers/two"
     cluster[1].patch(url, {"devices": {"backup": both | {"ipv4.address": "10.95.0.74"}}})
-    there["eth1"] = (backup, {"backup": "10.95.0.74"})
-    assert known.devices == {"two": ("host-m2", there)}
+    present["eth1"] = (backup, {"backup": "10.95.0.74"})
+    assert known.devices == {"two": ("host-m2", present)}
 
     cluster[1].post(f"{url}?target=m3", {"name": "three", "migration": True})
-    within(5, "the MAAS device has moved", lambda: known.devices == {"three": ("host-m3", there)})
+    within(5, "the MAAS device has moved", lambda: known.devices == {"three": ("host-m3", present)})
     url = "/1.0/containers/three"
-    shown = cluster[1].get(url)
-    cluster[1].put(url, {**shown, "devices": {"eth0": first}})
+    info = cluster[1].get(url)
+    cluster[1].put(url, {**info, "devices": {"eth0": first}})
     assert known.devices == {"three": ("host-m3", {"eth0": (eth0, {"containers": "10.95.0.129"})})}
     cluster[1].delete(url)
     assert known.devices == {}
@@ -86,11 +86,11 @@ def test_maas_device_follows_container_changes(cluster: Cluster, known: FakeMaas
 def test_changes_are_rejected_while_maas_is_unavailable(cluster: Cluster) -> None:
     host, names = host_of(cluster[1]), [f"host-{member.name}" for member in cluster.members]
     devices = {"eth0": nic(maas_subnet_ipv4="containers")}
-    with maas.serve(host, names) as made:
-        use(cluster, made)
+    with maas.serve(host, names) as created:
+        use(cluster, created)
         url = create(cluster[1], "held", "m2", devices)
-        before = made.devices
-    shown = cluster[1].get(url)
+        before = created.devices
+    info = cluster[1].get(url)
     with pytest.raises(ApiError, match=AWAY):
         create(cluster[1], "refused", "m2", devices)
     with pytest.raises(ApiError, match=AWAY):
@@ -100,12 +100,12 @@ def test_changes_are_rejected_while_maas_is_unavailable(cluster: Cluster) -> Non
     with pytest.raises(ApiError, match=AWAY):
         cluster[1].delete(url)
     assert cluster[3].get("/1.0/containers") == [url]
-    assert cluster[3].get(url) == shown
+    assert cluster[3].get(url) == info
     cluster[1].patch(url, {"description": "none of its business"})
-    with maas.serve(host, names, made):
-        assert made.devices == before
+    with maas.serve(host, names, created):
+        assert created.devices == before
         cluster[1].delete(url)
-        assert made.devices == {}
+        assert created.devices == {}
     forget(cluster)
 
 
@@ -117,7 +117,7 @@ def test_maas_error_rolls_back_change(cluster: Cluster, known: FakeMaas) -> None
     assert known.devices == {} and cluster[1].get("/1.0/containers") == []
     known.fails = set()
     url = create(cluster[1], "half", "m2", {"eth0": first})
-    before, shown = known.devices, cluster[1].get(url)
+    before, info = known.devices, cluster[1].get(url)
     with pytest.raises(ApiError, match="MAAS has no subnet 'absent', which interface eth1 of container half requires"):
         cluster[1].patch(url, {"devices": {"eth1": nic(name="eth1", maas_subnet_ipv4="absent")}})
     with pytest.raises(ApiError, match="This MAC address is already in use"):
@@ -125,7 +125,7 @@ def test_maas_error_rolls_back_change(cluster: Cluster, known: FakeMaas) -> None
     with pytest.raises(ApiError, match="IP address is already in use"):
         eth1 = nic(name="eth1", maas_subnet_ipv4="containers", ipv4_address="10.95.0.129")
         cluster[1].patch(url, {"devices": {"eth1": eth1}})
-    assert (known.devices, cluster[1].get(url)) == (before, shown)
+    assert (known.devices, cluster[1].get(url)) == (before, info)
     cluster[1].delete(url)
 
 

@@ -31,24 +31,24 @@ TUNNEL = {"tunnel.t.protocol": "vxlan", "tunnel.t.interface": "eth0", "tunnel.t.
 def switches(directory: Path) -> Iterator[list[OpenVSwitch]]:
     """The members' Open vSwitch instances, in member order."""
     subprocess.run(["modprobe", "openvswitch"], capture_output=True)  # Not every kernel has it.
-    made: list[OpenVSwitch] = []
-    yield made
-    for switch in made:
+    created: list[OpenVSwitch] = []
+    yield created
+    for switch in created:
         switch.stop()
 
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path, switches: list[OpenVSwitch]) -> Iterator[Cluster]:
     """Two members, each with its own Open vSwitch."""
-    made = Cluster(directory / "o", 2, PREFIX + "o", "10.97.0")
+    created = Cluster(directory / "o", 2, PREFIX + "o", "10.97.0")
     try:
-        for member in made.members:
+        for member in created.members:
             member.extra = {"OVS_RUNDIR": str(directory / f"ovs-{member.name}")}
-        made.start()
-        switches += [OpenVSwitch(directory / f"ovs-{one.name}", host_of(one).enter) for one in made.members]
-        yield made.form(storage_pools=[POOL], networks=[{"name": "lxdbr0", "config": CONFIG}], profiles=[PROFILE])
+        created.start()
+        switches += [OpenVSwitch(directory / f"ovs-{one.name}", host_of(one).enter) for one in created.members]
+        yield created.form(storage_pools=[POOL], networks=[{"name": "lxdbr0", "config": CONFIG}], profiles=[PROFILE])
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture

@@ -53,14 +53,14 @@ def pools(cluster: Cluster) -> Cluster:
 @pytest.fixture(params=["default", "fast"])
 def disks(request: pytest.FixtureRequest, pools: Cluster) -> Iterator[Disks]:
     """A pool with the volume `disk`, which contains "now", and its snapshot, which contains "before"."""
-    made = Disks(pools, request.param)
-    made.do("create", "disk", "--type=block", f"size={SIZE}", "--target", "m2")
-    made.write("before")
-    made.do("snapshot", "disk", "before")
-    made.write("now")
-    yield made
+    created = Disks(pools, request.param)
+    created.do("create", "disk", "--type=block", f"size={SIZE}", "--target", "m2")
+    created.write("before")
+    created.do("snapshot", "disk", "before")
+    created.write("now")
+    yield created
     for member in pools.members:
-        for url in (url for url in member.get(made.url) if "/snapshots/" not in url):
+        for url in (url for url in member.get(created.url) if "/snapshots/" not in url):
             member.delete(url)
         assert list(member.mounted.glob("storage-pools/*/custom*/*")) == []
 

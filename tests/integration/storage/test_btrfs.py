@@ -141,9 +141,9 @@ def test_custom_volume_quota_is_enforced(pool: Daemon) -> None:
 
 
 def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
-    folder = pool.mounted / "storage-pools/fast"
-    space = os.statvfs(folder)
-    with (folder / "filler").open("wb") as file:
+    directory = pool.mounted / "storage-pools/fast"
+    space = os.statvfs(directory)
+    with (directory / "filler").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, space.f_bavail * space.f_frsize * 93 // 100)
         os.fsync(file.fileno())
     pool.terminate()  # Usage is checked at startup and then once a minute.
@@ -159,8 +159,8 @@ def test_pool_is_remounted_after_reboot(pool: Daemon) -> None:
     pool.stop()  # This drops the daemon's mounts, as a reboot does.
     pool.start().wait_ready()
     pool.lxc("start", "c1")
-    shown = json.loads(pool.lxc("query", POOL).stdout)
-    assert shown["config"] == {"size": "1GiB", "source": str(pool.directory / "disks/fast.img")}
+    info = json.loads(pool.lxc("query", POOL).stdout)
+    assert info["config"] == {"size": "1GiB", "source": str(pool.directory / "disks/fast.img")}
 
 
 def test_each_member_has_its_own_loop_file(cluster: Cluster) -> None:
@@ -245,9 +245,9 @@ def test_pool_resize_completes_after_crash(pool: Daemon) -> None:
 
 
 def test_status_reports_unreadable_pool(pool: Daemon) -> None:
-    folder = pool.mounted / "storage-pools/fast/containers"
-    folder.symlink_to("x" * 300)  # Simulates the I/O error of a failed btrfs.
+    directory = pool.mounted / "storage-pools/fast/containers"
+    directory.symlink_to("x" * 300)  # Simulates the I/O error of a failed btrfs.
     try:
         assert "A storage pool cannot be read" in pool.command("cluster", "status").stdout.decode()
     finally:
-        folder.unlink()
+        directory.unlink()

@@ -49,8 +49,8 @@ def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
     with ThreadPoolExecutor(len(names)) as clients:
         list(clients.map(lambda name: pool.post("/1.0/containers", _body(name, large)), names))
     files = [f"{place}/rootfs/var/padding" for place in (f"images/{large}", *(f"containers/{one}" for one in names))]
-    made = _on_host(pool, "stat", "--format=%z", *files).splitlines()
-    assert len(made) == 21 and len(set(made)) == 1  # A clone keeps the file's ctime.
+    created = _on_host(pool, "stat", "--format=%z", *files).splitlines()
+    assert len(created) == 21 and len(set(created)) == 1  # A clone keeps the file's ctime.
     pool.put("/1.0/containers/c7/state", {"action": "start"})
     assert pool.lxc("exec", "c7", "--", "cat", "/etc/hostname").stdout == b"c7\n"
     pool.delete(f"/1.0/images/{large}")
@@ -76,8 +76,8 @@ def test_image_volume_is_shown_and_deleted(cluster: Cluster, image: bytes) -> No
     fingerprint = cluster[1].call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     volume = f"{VOLUMES}/image/{fingerprint}"
     cluster[1].post("/1.0/containers?target=m2", _body("c1", fingerprint))
-    shown = cluster[3].get(volume)
-    assert (shown["type"], shown["location"], shown["used_by"]) == ("image", "m2", [f"/1.0/images/{fingerprint}"])
+    info = cluster[3].get(volume)
+    assert (info["type"], info["location"], info["used_by"]) == ("image", "m2", [f"/1.0/images/{fingerprint}"])
     assert volume in cluster[3].get(VOLUMES)
     assert f"/1.0/images/{fingerprint}" in cluster[2].get(POOL)["used_by"]
     cluster[3].lxc("storage", "volume", "delete", "fast", f"image/{fingerprint}")

@@ -20,19 +20,19 @@ POOL = "/1.0/storage-pools/thin"
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
     """A server without a network, since the kernel of scripts/uml does not support managed bridges."""
-    made = Cluster(directory / "s", 1, PREFIX + "l")
+    created = Cluster(directory / "s", 1, PREFIX + "l")
     try:
-        yield made.start()[1]
+        yield created.start()[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 @pytest.fixture
 def pool(server: Daemon) -> Iterator[Daemon]:
     """A server with the LVM pool `thin`, which is deleted afterwards with its contents."""
     require_thin_pools()
-    with temporary_pool(server, "thin", "lvm", {"size": "4GiB"}) as made:
-        yield made
+    with temporary_pool(server, "thin", "lvm", {"size": "4GiB"}) as created:
+        yield created
 
 
 def launch(server: Daemon, fingerprint: str, **root: str) -> None:
@@ -113,8 +113,8 @@ def test_volume_group_and_thin_pool_can_be_renamed(pool: Daemon, fingerprint: st
     launch(pool, fingerprint)
     pool.patch(POOL, {"config": {"lvm.vg_name": "lxdn-renamed"}})
     pool.patch(POOL, {"config": {"lvm.thinpool_name": "pool2"}})
-    found = subprocess.check_output(["lvs", "--noheadings", "-o", "lv_name", "lxdn-renamed"], text=True).split()
-    assert "pool2" in found and "containers_c1" in found
+    result = subprocess.check_output(["lvs", "--noheadings", "-o", "lv_name", "lxdn-renamed"], text=True).split()
+    assert "pool2" in result and "containers_c1" in result
     write(pool, "kept")
     pool.put(f"{C1}/state", {"action": "restart", "force": True})
     assert read(pool) == "kept"

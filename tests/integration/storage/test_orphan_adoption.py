@@ -15,9 +15,9 @@ from tests.harness.servers import BRIDGE, POOL, PROFILE
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path, image: bytes) -> Iterator[Daemon]:
     """A server with an image and a database backup taken before any container existed."""
-    made = Cluster(directory / short_name(tmp_path), 1, f"lxda{os.getpid() % 1000}", "10.99.0")
+    created = Cluster(directory / short_name(tmp_path), 1, f"lxda{os.getpid() % 1000}", "10.99.0")
     try:
-        member = made.start()[1]
+        member = created.start()[1]
         member.post("/1.0/storage-pools", POOL)
         member.post("/1.0/networks", BRIDGE)
         member.put("/1.0/profiles/default", PROFILE)
@@ -25,7 +25,7 @@ def alone(directory: Path, tmp_path: Path, image: bytes) -> Iterator[Daemon]:
         member.command("cluster", "backup", str(tmp_path / "documents"))
         yield member
     finally:
-        made.stop()
+        created.stop()
 
 
 def make(member: Daemon, name: str, **config: str) -> None:
@@ -95,8 +95,8 @@ def test_adopt_guesses_config_without_old_database_record(alone: Daemon, tmp_pat
     listed = out(alone, "adopt", "--dry-run")
     assert "inferred" in listed and "The container has no root file system" in listed
     out(alone, "adopt", "--yes", "moved")
-    shown = alone.get("/1.0/containers/moved")
-    assert shown["profiles"] == ["default"] and shown["config"]["image.os"]
+    info = alone.get("/1.0/containers/moved")
+    assert info["profiles"] == ["default"] and info["config"]["image.os"]
     alone.lxc("start", "moved")
     assert alone.lxc("exec", "moved", "--", "cat", "/root/data").stdout == b"precious\n"
 

@@ -34,13 +34,13 @@ _VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 @pytest.fixture(scope="module")
 def slowed(directory: Path) -> Iterator[Daemon]:
     """A server that can be paused after it deletes or renames a volume."""
-    made = Cluster(directory / "u", 1, PREFIX + "u")
-    made[1].program = [sys.executable, "-c", _WAITING]
+    created = Cluster(directory / "u", 1, PREFIX + "u")
+    created[1].program = [sys.executable, "-c", _WAITING]
     try:
-        made.start()[1].post("/1.0/storage-pools", POOL)
-        yield made[1]
+        created.start()[1].post("/1.0/storage-pools", POOL)
+        yield created[1]
     finally:
-        made.stop()
+        created.stop()
 
 
 @contextmanager
@@ -49,13 +49,13 @@ def _paused_request(server: Daemon, volume: str, path: str, body: object) -> Ite
     flag = Path(f"{server.directory}.{volume}")
     flag.touch()
     with ThreadPoolExecutor() as threads:
-        answer = threads.submit(server.post, path, body)
+        response = threads.submit(server.post, path, body)
         try:
             within(10, "the request is paused", lambda: f"done with {volume}" in server.output())
             yield
         finally:
             flag.unlink()
-        answer.result()
+        response.result()
 
 
 def test_volume_being_renamed_is_not_adopted(slowed: Daemon) -> None:

@@ -86,13 +86,13 @@ def test_only_mutable_pool_keys_can_change(server: Daemon) -> None:
     status, headers, _body = server.request("GET", f"{POOLS}/default")
     assert status == 200
     server.patch(f"{POOLS}/default", {"config": {"rsync.bwlimit": "100", "user.note": "x"}})
-    shown = server.get(f"{POOLS}/default")
-    assert shown["config"]["rsync.bwlimit"] == "100" and shown["config"]["source"]
+    info = server.get(f"{POOLS}/default")
+    assert info["config"]["rsync.bwlimit"] == "100" and info["config"]["source"]
     stale = {"If-Match": headers["etag"]}
-    assert server.request("PUT", f"{POOLS}/default", {"config": shown["config"]}, stale)[0] == 412
+    assert server.request("PUT", f"{POOLS}/default", {"config": info["config"]}, stale)[0] == 412
     with pytest.raises(ApiError, match=r'The \[source\] properties cannot be changed for "dir" storage pools'):
         server.put(f"{POOLS}/default", {"config": {}})
-    server.put(f"{POOLS}/default", {"config": {"source": shown["config"]["source"]}, "description": "d"})
+    server.put(f"{POOLS}/default", {"config": {"source": info["config"]["source"]}, "description": "d"})
     assert server.get(f"{POOLS}/default")["description"] == "d"
     assert "user.note" not in server.get(f"{POOLS}/default")["config"]
 
@@ -105,9 +105,9 @@ def test_rsync_bwlimit_limits_copies(server: Daemon) -> None:
     server.call("POST", "/1.0/containers/big/files?path=/noise", os.urandom(3_000_000))
 
     def seconds(change: Callable[[], object]) -> float:
-        began = time.monotonic()
+        started = time.monotonic()
         change()
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     def copy(name: str) -> Callable[[], object]:
         return lambda: server.post("/1.0/containers", {"name": name, "source": {"type": "copy", "source": "big"}})
@@ -142,8 +142,8 @@ def test_orphaned_data_is_listed_and_kept(server: Daemon) -> None:
     (server.directory / "images").mkdir(exist_ok=True)
     lost = server.directory / "images" / ("0" * 64)
     lost.write_text("x")
-    said, status = server.command("cluster", "status").stdout.decode(), server.get("/internal/cluster/status")
-    assert f"(see lxd-node adopt and lxd-node forget): {stray}" in said and str(lost) in said
+    output, status = server.command("cluster", "status").stdout.decode(), server.get("/internal/cluster/status")
+    assert f"(see lxd-node adopt and lxd-node forget): {stray}" in output and str(lost) in output
     assert (status["unknown"], status["unknown_images"]) == ([str(stray)], [str(lost)])
     server.kill()
     server.start().wait_ready()
@@ -177,8 +177,8 @@ def test_pool_is_created_on_all_members_in_one_request(cluster: Cluster) -> None
     cluster[2].post(POOLS, {"name": "one", "driver": "dir"})
     for member in cluster.members:
         assert (member.directory / "storage-pools/one").is_dir()
-        shown = member.get(f"{POOLS}/one")
-        assert (shown["status"], shown["locations"], shown["config"]) == ("Created", ["m1", "m2", "m3"], {})
+        info = member.get(f"{POOLS}/one")
+        assert (info["status"], info["locations"], info["config"]) == ("Created", ["m1", "m2", "m3"], {})
         own = member.get(f"{POOLS}/one?target={member.name}")["config"]
         assert own == {"source": str(member.directory / "storage-pools/one")}
     with pytest.raises(ApiError, match="node-specific config key source can't be changed"):
@@ -203,8 +203,8 @@ def test_pool_is_defined_per_member_and_then_created(cluster: Cluster, directory
     define("m2", source=str(directory / "two-on-m2"))
     with pytest.raises(ApiError, match="The storage pool already defined on node m2"):
         define("m2")
-    shown = cluster[3].get(f"{POOLS}/two")
-    assert (shown["status"], shown["locations"]) == ("Pending", ["m1", "m2"])
+    info = cluster[3].get(f"{POOLS}/two")
+    assert (info["status"], info["locations"]) == ("Pending", ["m1", "m2"])
     with pytest.raises(ApiError, match="Pool not defined on nodes: m3"):
         cluster[1].post(POOLS, {"name": "two", "driver": "dir"})
     define("m3")

@@ -47,10 +47,10 @@ def files(over: Path, server: Daemon) -> Iterator[Path]:
 @pytest.fixture
 def launch(server: Daemon, fingerprint: str, files: Path) -> Iterator[Launch]:
     """A factory of running containers, with the volume or with the given devices."""
-    made = []
+    created = []
 
     def start(name: str, config: dict[str, str] | None = None, **devices: dict[str, str]) -> str:
-        made.append(name)
+        created.append(name)
         source = {"type": "image", "fingerprint": fingerprint}
         body = {"name": name, "source": source, "config": config or {}, "devices": devices or {"data": DISK}}
         server.post("/1.0/containers", body)
@@ -58,7 +58,7 @@ def launch(server: Daemon, fingerprint: str, files: Path) -> Iterator[Launch]:
         return name
 
     yield start
-    for name in made:
+    for name in created:
         server.lxc("delete", "--force", name, check=False)
 
 
@@ -131,8 +131,8 @@ def test_only_one_of_two_concurrent_idmaps_gets_volume(server: Daemon, launch: L
 
 
 def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Launch) -> None:
-    folder = server.directory / "storage-pools/default/custom"
-    (folder / "early").mkdir(parents=True)
+    directory = server.directory / "storage-pools/default/custom"
+    (directory / "early").mkdir(parents=True)
     server.command("adopt", "--yes")
     file, disk = _use(server, launch, "early")
     assert (file.parent.name, file.stat().st_uid) == ("early", 1000)
@@ -143,7 +143,7 @@ def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Laun
     server.post(f"{USUAL}/early", {"name": "default_taken"})
     with pytest.raises(ApiError, match='Volume "taken" would use the same path as existing volume "default_taken"'):
         server.post(USUAL, {"name": "taken"})
-    assert (folder / "default_taken/f").exists()
+    assert (directory / "default_taken/f").exists()
 
 
 def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files: Path) -> None:

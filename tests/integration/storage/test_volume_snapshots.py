@@ -44,12 +44,12 @@ class Pool:
 
     def states(self, volume: str, member: int = 2) -> list[str]:
         """Return a volume's state, followed by its state after restoring each snapshot."""
-        said = [(self.path(volume, member) / "state").read_text().strip()]
+        output = [(self.path(volume, member) / "state").read_text().strip()]
         for one in self.api.get(f"{self.url}/{volume}/snapshots?recursion=1"):
             self.do("restore", volume, one["name"].partition("/")[2])
-            said.append((self.path(volume, member) / "state").read_text().strip())
-            assert said[-1] == one["config"]["user.state"] == one["description"]
-        return said
+            output.append((self.path(volume, member) / "state").read_text().strip())
+            assert output[-1] == one["config"]["user.state"] == one["description"]
+        return output
 
 
 @pytest.fixture(scope="module")
@@ -63,12 +63,12 @@ def pools(cluster: Cluster) -> dict[str, Pool]:
 @pytest.fixture(params=["dir", "btrfs"])
 def pool(request: pytest.FixtureRequest, cluster: Cluster, pools: dict[str, Pool]) -> Iterator[Pool]:
     """A pool with the volume `v` in the state "now" and its snapshots "older" and "newer"."""
-    made = pools[request.param]
-    made.do("create", "v", "--target", "m2")
-    made.keep("older")
-    made.keep("newer")
-    made.set_state("now")
-    yield made
+    created = pools[request.param]
+    created.do("create", "v", "--target", "m2")
+    created.keep("older")
+    created.keep("newer")
+    created.set_state("now")
+    yield created
     for member in cluster.members:
         for url in (url for one in pools.values() for url in member.get(one.url) if "/snapshots/" not in url):
             member.delete(url)
@@ -167,8 +167,8 @@ def test_snapshots_expire(pool: Pool) -> None:
     assert pool.do("get", "w", "snapshots.expiry") == "3d\n"
     pool.do("set", "v", "snapshots.expiry", "1w 2H")
     pool.do("snapshot", "v", "week")
-    made, ends = (datetime.fromisoformat(pool.api.get(f"{url}/week")[key]) for key in ("created_at", "expires_at"))
-    assert ends - made == timedelta(weeks=1, hours=2)
+    created, ends = (datetime.fromisoformat(pool.api.get(f"{url}/week")[key]) for key in ("created_at", "expires_at"))
+    assert ends - created == timedelta(weeks=1, hours=2)
     pool.do("set", "v", "snapshots.expiry", "1S")
     pool.do("snapshot", "v", "ever", "--no-expiry")
     long = {"description": "x" * 300_000}  # Two of these exceed the transaction size limit.
@@ -235,15 +235,15 @@ def test_new_restore_supersedes_failed_one(pool: Pool) -> None:
 def test_refresh_replaces_snapshot_with_reused_name(pool: Pool, member: int) -> None:
     second = int(time.time())
     pool.copy("v", "fast/w", member=member)
-    folder = pool.path("w", member).parent.with_name("custom-snapshots")
+    directory = pool.path("w", member).parent.with_name("custom-snapshots")
     pool.do("delete", "v/older")
     pool.set_state("again")
     within(2, "the clock reaches the next second", lambda: int(time.time()) > second)
     pool.do("snapshot", "v", "older")
-    before = set(folder.iterdir())
+    before = set(directory.iterdir())
     pool.copy("v", "fast/w", "--refresh", member=member)
     assert pool.states("w", member) == ["again", "newer", "again"]
-    assert len(before - set(folder.iterdir())) == 1
+    assert len(before - set(directory.iterdir())) == 1
 
 
 def test_formerly_hard_linked_files_stay_separate(pool: Pool) -> None:

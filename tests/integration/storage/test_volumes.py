@@ -20,8 +20,8 @@ def test_volume_is_created_copied_renamed_and_deleted(server: Daemon) -> None:
     server.post(volumes, {"name": "v2", "type": "custom", "source": {"type": "copy", "name": "v1", "pool": "default"}})
     server.post(f"{volumes}/custom/v2", {"name": "v3"})
     assert (path / "default_v3/file").read_text() == "x"
-    shown = server.get(f"{volumes}?recursion=1")
-    assert [(volume["name"], volume["location"]) for volume in shown] == [("v1", "none"), ("v3", "none")]
+    info = server.get(f"{volumes}?recursion=1")
+    assert [(volume["name"], volume["location"]) for volume in info] == [("v1", "none"), ("v3", "none")]
     assert server.get(f"{volumes}/custom/v1")["config"] == {"user.a": "b"}
     server.patch(f"{volumes}/custom/v1?target=none", {"config": {"user.a": "", "user.c": "d"}})
     assert server.get(f"{volumes}/custom/v1")["config"] == {"user.c": "d"}
@@ -146,8 +146,8 @@ def test_volume_is_shared_between_containers(cluster: Cluster, image: bytes) -> 
     cluster[3].lxc("exec", "v1", "--", "sh", "-c", "echo hello >/srv/file")
     assert cluster[1].lxc("exec", "v2", "--", "cat", "/srv/file").stdout == b"hello\n"
     assert (cluster[2].directory / "storage-pools/default/custom/default_shared/file").read_text() == "hello\n"
-    shown = cluster[3].get(f"{volumes}/shared")
-    assert shown["used_by"] == ["/1.0/containers/v1", "/1.0/containers/v2"]
+    info = cluster[3].get(f"{volumes}/shared")
+    assert info["used_by"] == ["/1.0/containers/v1", "/1.0/containers/v2"]
     with pytest.raises(ApiError, match="The storage volume is still in use by containers or profiles"):
         cluster[1].delete(f"{volumes}/shared")
     for name in ("v1", "v2"):
@@ -173,7 +173,7 @@ def test_container_volume_has_its_own_config(cluster: Cluster) -> None:
         with pytest.raises(ApiError, match=words):
             cluster[3].patch(volume, {"config": config})
     cluster[1].post("/1.0/containers/keyed", {"name": "renamed"})
-    shown = cluster[2].get(f"{POOLS}/default/volumes/container/renamed")
-    assert (shown["config"], shown["description"]) == ({"user.a": "b", "user.c": "d"}, "d")
-    assert (shown["location"], shown["used_by"]) == ("m2", ["/1.0/containers/renamed"])
+    info = cluster[2].get(f"{POOLS}/default/volumes/container/renamed")
+    assert (info["config"], info["description"]) == ({"user.a": "b", "user.c": "d"}, "d")
+    assert (info["location"], info["used_by"]) == ("m2", ["/1.0/containers/renamed"])
     cluster[1].delete("/1.0/containers/renamed")

@@ -22,8 +22,8 @@ NAME = "lxdn-tank"
 def pool(server: Daemon) -> Iterator[Daemon]:
     """A server with the ZFS pool `tank`, which is deleted afterwards with its contents."""
     require_zfs()
-    with temporary_pool(server, "tank", "zfs", {"size": "2GiB", "zfs.pool_name": NAME}) as made:
-        yield made
+    with temporary_pool(server, "tank", "zfs", {"size": "2GiB", "zfs.pool_name": NAME}) as created:
+        yield created
 
 
 def dataset_property(dataset: str, name: str) -> str:
@@ -91,8 +91,8 @@ def test_copies_are_clones_unless_clone_copy_is_off(pool: Daemon, fingerprint: s
     assert dataset_property("containers/c3", "origin") == "-"
     pool.delete(C1)
     assert [read(pool, name) for name in ("c2", "c3")] == ["kept", "kept"]
-    found = subprocess.check_output(["zfs", "list", "-Hr", "-o", "name", f"{NAME}/containers"], text=True).split()
-    assert found == [f"{NAME}/containers", f"{NAME}/containers/c2", f"{NAME}/containers/c3"]
+    result = subprocess.check_output(["zfs", "list", "-Hr", "-o", "name", f"{NAME}/containers"], text=True).split()
+    assert result == [f"{NAME}/containers", f"{NAME}/containers/c2", f"{NAME}/containers/c3"]
 
 
 def test_container_and_volume_move_to_another_pool_as_streams(pool: Daemon, fingerprint: str) -> None:
@@ -128,16 +128,16 @@ def test_image_volume_is_deleted_while_its_clone_is_at_quota(pool: Daemon, finge
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Two members. A third would take minutes in the lab."""
-    made = Cluster(directory / "c", 2, PREFIX + "c")
+    created = Cluster(directory / "c", 2, PREFIX + "c")
     try:
-        yield made.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
+        yield created.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
     finally:
-        made.stop()
+        created.stop()
 
 
 def test_member_move_sends_shared_data_once(cluster: Cluster, cluster_fingerprint: str) -> None:
     require_zfs()
-    here, there = cluster.members
+    here, present = cluster.members
     for member in cluster.members:
         config = {"size": "1GiB", "zfs.pool_name": f"{NAME}-{member.name}"}
         here.post(f"{POOLS}?target={member.name}", {"name": "tank", "driver": "zfs", "config": config})
@@ -153,15 +153,15 @@ def test_member_move_sends_shared_data_once(cluster: Cluster, cluster_fingerprin
     write(here, "now")
     before = cluster.switch.bytes_transferred(2)
 
-    here.post(f"{C1}?target={there.name}", {"name": "c1", "migration": True})
+    here.post(f"{C1}?target={present.name}", {"name": "c1", "migration": True})
 
     assert len(large) < cluster.switch.bytes_transferred(2) - before < 1.5 * len(large)
-    assert there.get(C1)["location"] == there.name
-    assert there.request("GET", path)[2] == large
-    assert read(there) == "now"
+    assert present.get(C1)["location"] == present.name
+    assert present.request("GET", path)[2] == large
+    assert read(present) == "now"
     for number in reversed(range(3)):
-        there.put(C1, {"restore": f"s{number}"})
-        assert read(there) == str(number)
-        there.delete(f"{C1}/snapshots/s{number}")
-    there.delete(C1)
-    there.delete(f"{POOLS}/tank")
+        present.put(C1, {"restore": f"s{number}"})
+        assert read(present) == str(number)
+        present.delete(f"{C1}/snapshots/s{number}")
+    present.delete(C1)
+    present.delete(f"{POOLS}/tank")

@@ -79,8 +79,8 @@ async def test_bodies_stream_both_ways_on_one_connection(tmp_path: Path, over: s
         client = await (site.connect() if over == "unix" else _trusted(site))
         for _ in range(3):
             assert (await client.request("POST", "/up", b"x" * (5 * MIB + 7))).metadata == 5 * MIB + 7
-            answer = await client.request("GET", "/down")
-            assert (len(answer.body), answer.headers["x-lxd-type"]) == (16 * MIB, "file")
+            response = await client.request("GET", "/down")
+            assert (len(response.body), response.headers["x-lxd-type"]) == (16 * MIB, "file")
 
 
 async def _trusted(site: ApiMember) -> Client:
@@ -175,9 +175,9 @@ async def test_concurrency_limit_is_32_with_separate_slots_for_members(tmp_path:
 async def test_stalled_untrusted_uploads_do_not_block_other_clients(tmp_path: Path) -> None:
     async with single_member(tmp_path, ROUTES) as site:
         for _ in range(12):
-            stranger = await site.connect_tls()
+            outsider = await site.connect_tls()
             headers = [("host", "l"), ("content-length", "10")]
-            await stranger.send(h11.Request(method="POST", target="/guest", headers=headers))
+            await outsider.send(h11.Request(method="POST", target="/guest", headers=headers))
         with trio.fail_after(2):
             assert (await site.request("POST", "/guest", {})).status == 200
 
@@ -187,9 +187,9 @@ async def test_pipelined_untrusted_requests_do_not_block_event_loop(tmp_path: Pa
     count, request = 8, b"GET /none HTTP/1.1\r\nHost: l\r\n" + b"x-some: y\r\n" * 95 + b"\r\n"
 
     async def hear(stranger: Client) -> None:
-        answers = b""
-        while answers.count(b"HTTP/1.1 404") < count:
-            answers += bytes(await stranger.stream.receive_some())
+        responses = b""
+        while responses.count(b"HTTP/1.1 404") < count:
+            responses += bytes(await stranger.stream.receive_some())
 
     async with single_member(tmp_path, ROUTES) as site:
         strangers = [await site.connect_tls() for _ in range(150)]
@@ -217,8 +217,8 @@ async def test_malformed_chunked_body_gets_400(tmp_path: Path) -> None:
     async with single_member(tmp_path, ROUTES) as site:
         client = await site.connect()
         await client.stream.send_all(b"POST /up HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n")
-        answer = await client.read_response()
-        assert (answer.status, answer.json["error"].partition(":")[0]) == (400, "malformed body")
+        response = await client.read_response()
+        assert (response.status, response.json["error"].partition(":")[0]) == (400, "malformed body")
         assert await client.stream.receive_some(1) == b""
 
 
@@ -258,8 +258,8 @@ async def test_idle_connections_time_out(tmp_path: Path, monkeypatch: pytest.Mon
 async def test_websocket_upgrade_on_other_routes_is_an_error(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         for path, status in (("/1.0", 501), ("/1.0/nothing", 404), ("/1.0/operations/x/websocket", 400)):
-            answer = await (await site.connect()).upgrade(path)
-            assert (answer.status, answer.json["type"]) == (status, "error")
+            response = await (await site.connect()).upgrade(path)
+            assert (response.status, response.json["type"]) == (status, "error")
 
 
 async def test_keep_alive_and_pipelining(tmp_path: Path) -> None:

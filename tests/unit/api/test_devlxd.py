@@ -48,9 +48,9 @@ async def test_request_body_is_not_read(tmp_path: Path, pid: int, status: bytes)
         with measure_steps() as steps:
             head = b"POST /1.0 HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n"
             await stream.send_all(head + b"1\r\n \r\n" * 10_000 + b"0\r\n\r\n")
-            answer = await stream.receive_some(4096)
+            response = await stream.receive_some(4096)
         assert steps.longest < 0.05
-        assert answer.startswith(b"HTTP/1.1 " + status)
+        assert response.startswith(b"HTTP/1.1 " + status)
 
 
 @pytest.mark.slow

@@ -69,8 +69,8 @@ NOT_FOUND = NO_ANSWER | {"error": "not found", "error_code": 404, "type": "error
 
 async def test_response_envelope_matches_lxd(tmp_path: Path) -> None:
     async with single_member(tmp_path, ROUTES) as site:
-        shown = await site.request("GET", "/1.0/things/x")
-        assert shown.json == {
+        info = await site.request("GET", "/1.0/things/x")
+        assert info.json == {
             "type": "sync",
             "status": "Success",
             "status_code": 200,
@@ -79,11 +79,11 @@ async def test_response_envelope_matches_lxd(tmp_path: Path) -> None:
             "error": "",
             "metadata": {"query": {}, "name": "x"},
         }
-        assert shown.headers["content-type"] == "application/json"
-        assert shown.headers["etag"] == "abc"
-        made = await site.request("PUT", "/1.0/things/x?new=y")
-        assert (made.status, made.headers["location"], made.json["status_code"]) == (201, "/1.0/things/y", 200)
-        assert made.json["metadata"] is None
+        assert info.headers["content-type"] == "application/json"
+        assert info.headers["etag"] == "abc"
+        created = await site.request("PUT", "/1.0/things/x?new=y")
+        assert (created.status, created.headers["location"], created.json["status_code"]) == (201, "/1.0/things/y", 200)
+        assert created.json["metadata"] is None
 
 
 @pytest.mark.parametrize(
@@ -99,10 +99,10 @@ async def test_response_envelope_matches_lxd(tmp_path: Path) -> None:
 )
 async def test_exceptions_map_to_json_errors(tmp_path: Path, name: str, status: int, words: str) -> None:
     async with single_member(tmp_path, ROUTES) as site:
-        answer = await site.request("GET", f"/1.0/things/{name}")
-        assert answer.status == status
-        assert answer.json == NO_ANSWER | {"error": words, "error_code": status, "type": "error"}
-        assert answer.headers["x-content-type-options"] == "nosniff"
+        response = await site.request("GET", f"/1.0/things/{name}")
+        assert response.status == status
+        assert response.json == NO_ANSWER | {"error": words, "error_code": status, "type": "error"}
+        assert response.headers["x-content-type-options"] == "nosniff"
 
 
 @pytest.mark.parametrize(
@@ -121,27 +121,27 @@ async def test_exceptions_map_to_json_errors(tmp_path: Path, name: str, status: 
 )
 async def test_unknown_paths_and_methods(tmp_path: Path, method: str, path: str, status: int, words: str) -> None:
     async with single_member(tmp_path, ROUTES) as site:
-        answer = await site.request(method, path)
-        assert (answer.status, answer.json["error"]) == (status, words)
+        response = await site.request(method, path)
+        assert (response.status, response.json["error"]) == (status, words)
 
 
 async def test_root_is_open_to_all_methods_and_clients(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
-        stranger = await site.connect_tls()
+        outsider = await site.connect_tls()
         for method in ("GET", "PUT", "POST", "DELETE", "PATCH"):
             assert (await site.request(method, "/")).metadata == ["/1.0"]
-            assert (await stranger.request(method, "/", headers={"X-LXD-authenticated": "true"})).metadata == ["/1.0"]
+            assert (await outsider.request(method, "/", headers={"X-LXD-authenticated": "true"})).metadata == ["/1.0"]
 
 
 async def test_trust_is_checked_before_method(tmp_path: Path) -> None:
     async with single_member(tmp_path, ROUTES) as site:
-        stranger = await site.connect_tls()
+        outsider = await site.connect_tls()
         for method, path in (("GET", "/1.0/things/x"), ("DELETE", "/1.0/things"), ("PUT", "/1.0")):
-            answer = await stranger.request(method, path)
-            assert (answer.status, answer.json["error"]) == (403, "not authorized")
-        assert (await stranger.request("GET", "/1.0/nothing")).status == 404
-        assert (await stranger.request("GET", "/1.0")).metadata["auth"] == "untrusted"
-        expecting = await stranger.request("GET", "/1.0", headers={"X-LXD-authenticated": "true"})
+            response = await outsider.request(method, path)
+            assert (response.status, response.json["error"]) == (403, "not authorized")
+        assert (await outsider.request("GET", "/1.0/nothing")).status == 404
+        assert (await outsider.request("GET", "/1.0")).metadata["auth"] == "untrusted"
+        expecting = await outsider.request("GET", "/1.0", headers={"X-LXD-authenticated": "true"})
         assert expecting.status == 403
         assert (await site.request("GET", "/1.0", headers={"User-Agent": "lxd-cluster-notifier"})).metadata[
             "auth"
@@ -150,25 +150,25 @@ async def test_trust_is_checked_before_method(tmp_path: Path) -> None:
 
 async def test_options_returns_empty_response(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
-        stranger = await site.connect_tls()
-        answer = await stranger.request("OPTIONS", "/1.0/anything", headers={"Origin": "https://example.org"})
-        assert (answer.status, answer.body) == (200, b"")
-        assert not [name for name in answer.headers if name.startswith("access-control")]
+        outsider = await site.connect_tls()
+        response = await outsider.request("OPTIONS", "/1.0/anything", headers={"Origin": "https://example.org"})
+        assert (response.status, response.body) == (200, b"")
+        assert not [name for name in response.headers if name.startswith("access-control")]
 
 
 async def test_null_means_absent_and_unknown_fields_are_ignored(tmp_path: Path) -> None:
     async with single_member(tmp_path, ROUTES) as site:
         body = {"name": None, "config": {"a": None, "b": "1"}, "parts": [{"name": "p", "config": None}], "type": "x"}
-        shown = (await site.request("POST", "/1.0/things", body)).metadata
+        info = (await site.request("POST", "/1.0/things", body)).metadata
         part = {"name": "p", "config": {}, "parts": []}
-        assert shown == {"name": "", "config": {"a": "", "b": "1"}, "parts": [part]}
+        assert info == {"name": "", "config": {"a": "", "b": "1"}, "parts": [part]}
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b'{"name": 1}', b"[]", b'{"config": {"a": {}}}', b"\xff", b"[" * 100_000])
 async def test_invalid_json_body_is_rejected(tmp_path: Path, body: bytes) -> None:
     async with single_member(tmp_path, ROUTES) as site:
-        answer = await site.request("POST", "/1.0/things", body)
-        assert (answer.status, answer.json["type"]) == (400, "error")
+        response = await site.request("POST", "/1.0/things", body)
+        assert (response.status, response.json["type"]) == (400, "error")
 
 
 async def test_large_json_is_decoded_and_oversized_json_rejected_unread(tmp_path: Path) -> None:
@@ -178,8 +178,8 @@ async def test_large_json_is_decoded_and_oversized_json_rejected_unread(tmp_path
         client = await site.connect()
         headers = [("host", "lxd"), ("content-length", str(100 * 2**20))]
         await client.send(h11.Request(method="POST", target="/1.0/things", headers=headers))
-        answer = await client.read_response()
-        assert (answer.status, answer.json["error_code"]) == (413, 413)
+        response = await client.read_response()
+        assert (response.status, response.json["error_code"]) == (413, 413)
 
 
 async def test_chunked_body_is_rejected_at_size_limit(tmp_path: Path) -> None:
@@ -189,8 +189,8 @@ async def test_chunked_body_is_rejected_at_size_limit(tmp_path: Path) -> None:
         await client.send(h11.Request(method="POST", target="/1.0/things", headers=headers))
         for _ in range(5):
             await client.send(h11.Data(data=b" " * 2**20))
-        answer = await client.read_response()
-        assert (answer.status, answer.json["error_code"]) == (413, 413)
+        response = await client.read_response()
+        assert (response.status, response.json["error_code"]) == (413, 413)
 
 
 async def test_query_and_form_values_are_merged(tmp_path: Path) -> None:
@@ -213,9 +213,9 @@ async def test_if_match_accepts_quoted_and_unquoted_etags(tmp_path: Path) -> Non
     async with single_member(tmp_path, ROUTES) as site:
         for given, status in ((None, 200), ("", 200), ("abc", 200), ('"abc"', 200), ("*", 412), ('"abd"', 412)):
             headers = {} if given is None else {"If-Match": given}
-            answer = await site.request("GET", "/1.0/trees/t", headers=headers)
-            assert answer.status == status
-        assert answer.json["error"] == "ETag doesn't match: abc vs abd"
+            response = await site.request("GET", "/1.0/trees/t", headers=headers)
+            assert response.status == status
+        assert response.json["error"] == "ETag doesn't match: abc vs abd"
 
 
 async def test_unconfirmed_read_is_marked_stale(tmp_path: Path) -> None:
@@ -225,8 +225,8 @@ async def test_unconfirmed_read_is_marked_stale(tmp_path: Path) -> None:
             return 7
 
         site.node.store.barrier = unconfirmed  # type: ignore[method-assign]
-        answer = await site.request("GET", "/1.0/profiles")
-        assert (answer.headers["x-lxd-node-stale"], answer.json["stale"], answer.metadata) == ("7", 7, [])
+        response = await site.request("GET", "/1.0/profiles")
+        assert (response.headers["x-lxd-node-stale"], response.json["stale"], response.metadata) == ("7", 7, [])
 
 
 async def test_successful_write_is_not_marked_stale(tmp_path: Path) -> None:
@@ -260,15 +260,15 @@ async def test_cors_headers_follow_server_config(tmp_path: Path) -> None:
             "core.https_allowed_credentials": "true",
         }
         await _set(site, config)
-        for answer in (
+        for response in (
             await site.request("GET", "/1.0", headers={"Origin": "https://b.example"}),
             await site.request("GET", "/1.0/nothing", headers={"Origin": "https://b.example"}),
             await site.request("OPTIONS", "/x", headers={"Origin": "https://b.example"}),
         ):
-            assert answer.headers["access-control-allow-origin"] == "https://a.example"
-            assert answer.headers["access-control-allow-methods"] == "GET, PUT"
-            assert answer.headers["access-control-allow-headers"] == "Content-Type"
-            assert answer.headers["access-control-allow-credentials"] == "true"
+            assert response.headers["access-control-allow-origin"] == "https://a.example"
+            assert response.headers["access-control-allow-methods"] == "GET, PUT"
+            assert response.headers["access-control-allow-headers"] == "Content-Type"
+            assert response.headers["access-control-allow-credentials"] == "true"
         silent = await site.request("GET", "/1.0")
         assert "access-control-allow-origin" not in silent.headers
         assert silent.headers["access-control-allow-credentials"] == "true"

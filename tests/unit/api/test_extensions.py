@@ -45,5 +45,5 @@ def test_openapi_description_has_paths_and_valid_references() -> None:
 def _references(value: object) -> list[str]:
     if isinstance(value, dict):
         own = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
-        return own + [found for item in value.values() for found in _references(item)]
-    return [found for item in value for found in _references(item)] if isinstance(value, list) else []
+        return own + [result for item in value.values() for result in _references(item)]
+    return [result for item in value for result in _references(item)] if isinstance(value, list) else []

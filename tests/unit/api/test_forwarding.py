@@ -107,10 +107,10 @@ ROUTES = routes_of(a=show_box, b=fill_box, c=change_box, d=drop_box, e=read_box,
 
 async def test_forwarded_request_keeps_requestor_and_query(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
-        answer = await a.request("GET", "/box?x=1&y=%20")
-        assert answer.metadata == [2, "unix:0", {"x": "1", "y": " "}, True]
-        assert (answer.headers["etag"], answer.headers["content-type"]) == ("e", "application/json")
-        assert answer.header_names.count("date") == 1
+        response = await a.request("GET", "/box?x=1&y=%20")
+        assert response.metadata == [2, "unix:0", {"x": "1", "y": " "}, True]
+        assert (response.headers["etag"], response.headers["content-type"]) == ("e", "application/json")
+        assert response.header_names.count("date") == 1
 
 
 async def test_requestor_header_is_trusted_only_from_members(tmp_path: Path) -> None:
@@ -150,8 +150,8 @@ async def test_owner_errors_reach_client(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         for failure, status in ((NotFound("no box"), 404), (NodeError("broken"), 500)):
             b.node.failure = failure  # type: ignore[attr-defined]
-            answer = await a.request("DELETE", "/box")
-            assert (answer.status, answer.json["error"]) == (status, str(failure))
+            response = await a.request("DELETE", "/box")
+            assert (response.status, response.json["error"]) == (status, str(failure))
 
 
 async def test_early_response_is_relayed_before_body_is_sent(tmp_path: Path) -> None:
@@ -183,17 +183,17 @@ async def test_forwarding_loop_ends_with_421(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         b.node.owner = 1  # type: ignore[attr-defined]
         with trio.fail_after(5):
-            answer = await a.request("GET", "/box")
-        assert (answer.status, answer.json["type"]) == (421, "error")
+            response = await a.request("GET", "/box")
+        assert (response.status, response.json["type"]) == (421, "error")
 
 
 async def test_unreachable_member_gives_503(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         await b.network.listen([])
         for method in ("GET", "DELETE"):
-            answer = await a.request(method, "/box")
-            assert answer.status == 503
-            assert answer.json["error"].startswith("Unable to connect to: ")
+            response = await a.request(method, "/box")
+            assert response.status == 503
+            assert response.json["error"].startswith("Unable to connect to: ")
 
 
 async def test_closed_pooled_connection_is_not_reused(tmp_path: Path) -> None:
@@ -215,9 +215,9 @@ async def test_write_request_is_never_retried(tmp_path: Path) -> None:
             await trio.aclose_forcefully(stream)
 
         await _replace(nursery, b, swallow)
-        answer = await a.request("DELETE", "/box")
-        assert answer.status == 503
-        assert "Check whether the request took effect before repeating it" in answer.json["error"]
+        response = await a.request("DELETE", "/box")
+        assert response.status == 503
+        assert "Check whether the request took effect before repeating it" in response.json["error"]
         assert len(seen) == 1
         nursery.cancel_scope.cancel()
 
@@ -252,11 +252,11 @@ async def test_async_response_and_completion_event_are_forwarded(tmp_path: Path)
     async with cluster(tmp_path, 2, ROUTES) as (a, _), trio.open_nursery() as nursery:
         stream: Any = (await a.connect()).stream
         events = await wrap_client_stream(nursery, stream, "lxd", "/1.0/events")
-        answer = await a.request("POST", "/box/shake")
-        assert (answer.status, answer.json["type"]) == (202, "async")
-        assert answer.headers["location"] == answer.json["operation"]
+        response = await a.request("POST", "/box/shake")
+        assert (response.status, response.json["type"]) == (202, "async")
+        assert response.headers["location"] == response.json["operation"]
         with trio.fail_after(5):
-            while f'"{answer.metadata["id"]}"' not in (text := await events.get_message()) or '"Success"' not in text:
+            while f'"{response.metadata["id"]}"' not in (text := await events.get_message()) or '"Success"' not in text:
                 pass
         nursery.cancel_scope.cancel()
 
@@ -323,25 +323,25 @@ async def test_untrusted_clients_cause_limited_peer_connections(
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 async def test_untrusted_client_is_rejected_before_forwarding(tmp_path: Path, method: str) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
-        stranger: Client = await a.connect_tls()
-        assert (await stranger.request(method, "/box")).status == 403
+        outsider: Client = await a.connect_tls()
+        assert (await outsider.request(method, "/box")).status == 403
         assert not b.server._connections
 
 
 async def test_connection_loss_during_upload_names_member(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b), trio.open_nursery() as nursery:
-        begun = b.node.sinking = trio.Event()  # type: ignore[attr-defined]
+        started = b.node.sinking = trio.Event()  # type: ignore[attr-defined]
 
         async def cut() -> None:
-            await begun.wait()
+            await started.wait()
             for connection in list(b.server._connections):
                 await trio.aclose_forcefully(connection.stream)
 
         nursery.start_soon(cut)
         with trio.fail_after(5):
-            answer = await a.request("POST", "/box/sink", b"x" * MIB)
-        assert answer.status == 503
-        assert answer.json["error"].startswith("The connection to member m2 broke before it responded to POST /box/")
+            response = await a.request("POST", "/box/sink", b"x" * MIB)
+        assert response.status == 503
+        assert response.json["error"].startswith("The connection to member m2 broke before it responded to POST /box/")
 
 
 async def test_request_is_aborted_when_member_goes_offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -350,17 +350,17 @@ async def test_request_is_aborted_when_member_goes_offline(tmp_path: Path, monke
         monkeypatch.setattr(a.node.log, "liveness", dict)
         b.node.sinking = trio.Event()  # type: ignore[attr-defined]
         with trio.fail_after(5):
-            answer = await a.request("POST", "/box/sink", b"x")
-        assert answer.status == 503
-        assert "Check whether the request took effect" in answer.json["error"]
+            response = await a.request("POST", "/box/sink", b"x")
+        assert response.status == 503
+        assert "Check whether the request took effect" in response.json["error"]
 
 
 async def test_large_untrusted_body_is_not_buffered_for_forwarding(tmp_path: Path) -> None:
     """Hundreds of untrusted clients can request another member's public image at once."""
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
-        stranger = await a.connect_tls()
-        assert (await stranger.request("GET", "/public", b"{}")).status == 200
-        assert (await stranger.request("GET", "/public", bytes(100_000))).status == 413
+        outsider = await a.connect_tls()
+        assert (await outsider.request("GET", "/public", b"{}")).status == 200
+        assert (await outsider.request("GET", "/public", bytes(100_000))).status == 413
 
 
 @pytest.mark.parametrize("refused", ["websocket", "head"])
@@ -370,10 +370,10 @@ async def test_connection_is_not_pooled_after_untrusted_request_is_rejected(
     """The owner closes the connection after these errors, which the next request might not yet have noticed."""
     monkeypatch.setattr("lxdnode.api.member_connections._is_closed", lambda _stream: False)
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
-        stranger = await a.connect_tls()
+        outsider = await a.connect_tls()
         if refused == "websocket":
-            assert (await stranger.upgrade(f"/1.0/operations/{operation_id(2, 1)}/websocket?secret=x")).status == 404
+            assert (await outsider.upgrade(f"/1.0/operations/{operation_id(2, 1)}/websocket?secret=x")).status == 404
         else:
             headers = {f"x-{number}": "1" for number in range(MAX_HEADERS - 2)}  # The forwarding member adds its own.
-            assert (await stranger.request("GET", "/public", headers=headers)).status == 431
+            assert (await outsider.request("GET", "/public", headers=headers)).status == 431
         assert (await a.request("DELETE", "/box")).status == 200

@@ -38,8 +38,8 @@ class Discharger(bakery.ThirdPartyCaveatChecker):
         return bakery.Macaroon.from_dict(json.loads(body)["Info"]["Macaroon"])
 
     def log_in(self, seconds: int = 60) -> list[Any]:
-        found: list[Any] = bakery.discharge_all(self.offer(seconds), self.discharge)
-        return found
+        result: list[Any] = bakery.discharge_all(self.offer(seconds), self.discharge)
+        return result
 
 
 def encoded(shown: list[Any]) -> str:
@@ -52,9 +52,9 @@ def user(shown: list[Any], secret: str = SECRET) -> str:
 
 def cost(header: tuple[bytes, bytes]) -> float:
     """Return the CPU seconds needed to reject a header."""
-    begun = time.process_time()
+    started = time.process_time()
     assert macaroons.authenticated_user(headers_of([header]), SECRET) == ""
-    return time.process_time() - begun
+    return time.process_time() - started
 
 
 def declared(name: str) -> Any:
@@ -62,11 +62,11 @@ def declared(name: str) -> Any:
 
 
 def test_valid_login_yields_username() -> None:
-    shown = Discharger(declared("alice@example")).log_in()
-    assert user(shown) == "alice@example"
-    assert user(shown, "cd" * 32) == ""
-    assert user(shown[:1]) == ""
-    assert user(shown[1:]) == ""
+    info = Discharger(declared("alice@example")).log_in()
+    assert user(info) == "alice@example"
+    assert user(info, "cd" * 32) == ""
+    assert user(info[:1]) == ""
+    assert user(info[1:]) == ""
 
 
 @pytest.mark.parametrize(
@@ -100,9 +100,9 @@ def test_exponential_discharge_chain_is_rejected_quickly() -> None:
             link.add_third_party_caveat("https://eve", "key", str(level + 1))
         chain.append(link)
     chain.append(Macaroon("", "17", "key", version=2))
-    begun = time.monotonic()
+    started = time.monotonic()
     assert user([primary, *map(primary.prepare_for_request, chain)]) == ""
-    assert time.monotonic() - begun < 2
+    assert time.monotonic() - started < 2
 
 
 @pytest.mark.parametrize("header", [(b"cookie", b"a=b;" * 4000), (b"macaroons", b"W10=," * 3200)])

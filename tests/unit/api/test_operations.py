@@ -55,14 +55,14 @@ def test_id_prefixes_are_unique() -> None:
 
 
 async def test_operation_starts_immediately_and_succeeds(autojump_clock: trio.testing.MockClock) -> None:
-    told: list[Any] = []
+    reported: list[Any] = []
 
     async def run(operation: Operation) -> None:
         operation.update(metadata={"progress": "1"})
         await trio.sleep(1)
 
     async with trio.open_nursery() as nursery:
-        operations = make(nursery, told)
+        operations = make(nursery, reported)
         operation = operations.create(
             kind="task", description="Working", run=run, resources={"containers": ["/1.0/containers/c1"]}
         )
@@ -70,9 +70,9 @@ async def test_operation_starts_immediately_and_succeeds(autojump_clock: trio.te
         await operation.wait(0)
         assert not operation.is_final
         await operation.wait()
-        shown = operation.render()
-        assert (shown["status"], shown["status_code"], shown["err"]) == ("Success", 200, "")
-        assert list(shown) == [
+        info = operation.render()
+        assert (info["status"], info["status_code"], info["err"]) == ("Success", 200, "")
+        assert list(info) == [
             "id",
             "class",
             "description",
@@ -85,8 +85,13 @@ async def test_operation_starts_immediately_and_succeeds(autojump_clock: trio.te
             "may_cancel",
             "err",
         ]
-        assert [event["status_code"] for event in told] == [105, 103, 103, 200]
-        assert told[1]["updated_at"] == told[0]["updated_at"] < told[2]["updated_at"] == told[3]["updated_at"]
+        assert [event["status_code"] for event in reported] == [105, 103, 103, 200]
+        assert (
+            reported[1]["updated_at"]
+            == reported[0]["updated_at"]
+            < reported[2]["updated_at"]
+            == reported[3]["updated_at"]
+        )
         with pytest.raises(Invalid):
             operation.update(metadata={})
 
@@ -218,12 +223,12 @@ async def test_token_runs_until_cancelled(autojump_clock: trio.testing.MockClock
 
 
 async def test_operation_fails_on_daemon_shutdown() -> None:
-    told: list[Any] = []
+    reported: list[Any] = []
     async with trio.open_nursery() as nursery:
-        make(nursery, told).create(kind="task", description="", run=for_ever)
+        make(nursery, reported).create(kind="task", description="", run=for_ever)
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert told[-1]["status"] == "Failure"
+    assert reported[-1]["status"] == "Failure"
 
 
 # API endpoints
@@ -240,12 +245,12 @@ async def test_list_get_and_wait_endpoints(tmp_path: Path, monkeypatch: pytest.M
         operation = create(site, lambda _: done.wait())
         assert (await site.request("GET", "/1.0/operations")).metadata == {"running": [operation.url]}
         assert (await site.request("GET", "/1.0/operations?recursion=1")).metadata["running"][0]["id"] == operation.id
-        shown = (await site.request("GET", operation.url)).metadata
-        assert (shown["description"], shown["class"], shown["may_cancel"]) == ("Working", "task", False)
-        assert shown["created_at"].endswith("Z")
+        info = (await site.request("GET", operation.url)).metadata
+        assert (info["description"], info["class"], info["may_cancel"]) == ("Working", "task", False)
+        assert info["created_at"].endswith("Z")
         assert (await site.request("GET", f"{operation.url}/wait?timeout=0")).metadata["status"] == "Running"
-        answer = await site.request("DELETE", operation.url)
-        assert (answer.status, answer.json["error"]) == (400, "This operation can't be cancelled")
+        response = await site.request("DELETE", operation.url)
+        assert (response.status, response.json["error"]) == (400, "This operation can't be cancelled")
         assert (await site.request("GET", f"{operation.url}/wait?timeout=x")).status == 500
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_expect_success, site, operation)
@@ -270,15 +275,15 @@ async def test_wait_on_failed_operation_returns_http_200(tmp_path: Path) -> None
         raise NotFound
 
     async with single_member(tmp_path) as site:
-        answer = await site.request("GET", f"{create(site, run).url}/wait")
-        assert (answer.status, answer.metadata["status_code"], answer.metadata["err"]) == (200, 400, "not found")
+        response = await site.request("GET", f"{create(site, run).url}/wait")
+        assert (response.status, response.metadata["status_code"], response.metadata["err"]) == (200, 400, "not found")
 
 
 async def test_operation_of_previous_daemon_is_reported_failed(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         url = f"/1.0/operations/{operation_id(1, 0)}"
-        shown = (await site.request("GET", f"{url}/wait")).metadata
-        assert (shown["status"], shown["err"]) == ("Failure", "the daemon was restarted")
+        info = (await site.request("GET", f"{url}/wait")).metadata
+        assert (info["status"], info["err"]) == ("Failure", "the daemon was restarted")
         assert (await site.request("DELETE", url)).status == 404
 
 
@@ -361,13 +366,13 @@ async def test_missing_websocket_connection_times_out(monkeypatch: pytest.Monkey
 async def test_data_messages_are_streamed_and_control_messages_are_bounded(tmp_path: Path) -> None:
     """Otherwise a client could exhaust the daemon's memory with many unfinished 15 MB messages."""
     sockets = OperationWebsockets(("0", "1", "control"))
-    heard: list[str | bytes] = []
+    received: list[str | bytes] = []
 
     async def run(_: Operation) -> None:
         stream, control = await sockets.get("0"), await sockets.get("control")
-        while END not in heard:
-            heard.append(await stream.receive())
-        heard.append(await control.receive())
+        while END not in received:
+            received.append(await stream.receive())
+        received.append(await control.receive())
         with suppress(trio.EndOfChannel):
             await control.receive()
 
@@ -392,7 +397,7 @@ async def test_data_messages_are_streamed_and_control_messages_are_bounded(tmp_p
             await control.send_message(bytes(5 * 2**20))
             await control.get_message()
         assert closed.value.reason is not None and closed.value.reason.code == 1009
-        *parts, end, whole = heard
+        *parts, end, whole = received
         joined = b"".join(part for part in parts if isinstance(part, bytes))
         assert (joined, end, whole) == (
             bytes(2**20),
@@ -412,8 +417,8 @@ async def test_untrusted_client_can_connect_with_secret(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site, trio.open_nursery() as nursery:
         operation = site.node.operations.create(kind="websocket", description="", run=run, sockets=sockets)
         url = f"{operation.url}/websocket?secret="
-        stranger = await site.connect_tls()
-        assert (await stranger.request("GET", operation.url)).status == 403
+        outsider = await site.connect_tls()
+        assert (await outsider.request("GET", operation.url)).status == 403
         for secret, status in ((sockets.secrets["0"][:-1] + "g", 500), ("", 500), ("%C3%A9", 500)):
             assert (await (await site.connect_tls()).upgrade(url + secret)).status == status
         stream: Any = (await site.connect_tls()).stream

@@ -63,11 +63,13 @@ async def test_empty_websocket_frames_do_not_block_event_loop(tmp_path: Path) ->
 async def test_many_empty_json_objects_do_not_block_event_loop(tmp_path: Path) -> None:
     """The null in the body triggers a second pass that looks for other nulls."""
     async with single_member(tmp_path, ROUTES) as site:
-        stranger = await site.connect_tls()
+        outsider = await site.connect_tls()
         pools = b"{}," * ((UNTRUSTED_JSON_LIMIT - 100) // 3)
         with measure_steps() as steps:
-            answer = await stranger.request("POST", "/join", b'{"name":null,"address":"x","pools":[' + pools + b"{}]}")
-        assert answer.status == 400
+            response = await outsider.request(
+                "POST", "/join", b'{"name":null,"address":"x","pools":[' + pools + b"{}]}"
+            )
+        assert response.status == 400
         assert steps.longest < 0.15
 
 
@@ -90,10 +92,10 @@ async def test_thousands_of_headers_or_trailers_are_rejected_quickly(
                 await client.stream.send_all(b"a:\r\n" * (15_000 // pieces))
                 await trio.testing.wait_all_tasks_blocked()
             await client.stream.send_all(b"\r\n")
-            answer = await client.read_response()
+            response = await client.read_response()
         await client.stream.aclose()
         assert steps.longest < 0.05
-        assert (answer.status, answer.json["error_code"]) == (status, status)
+        assert (response.status, response.json["error_code"]) == (status, status)
 
 
 async def test_header_count_limit_is_100(tmp_path: Path) -> None:
@@ -117,12 +119,12 @@ CHUNKED = b"POST /up HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n"
 async def test_malformed_whitespace_line_is_rejected_quickly(tmp_path: Path, before: bytes, after: bytes) -> None:
     """Regression: h11's regular expressions backtrack excessively on long runs of whitespace."""
     async with single_member(tmp_path, ROUTES) as site:
-        stranger = await site.connect_tls()
+        outsider = await site.connect_tls()
         with measure_steps() as steps:
-            await stranger.stream.send_all(before + b" \t" * 8000 + after + b"\r\n\r\n")
-            answer = b"".join([data async for data in stranger.stream])
-        await stranger.stream.aclose()
-        assert answer.startswith(b"HTTP/1.1 40")
+            await outsider.stream.send_all(before + b" \t" * 8000 + after + b"\r\n\r\n")
+            response = b"".join([data async for data in outsider.stream])
+        await outsider.stream.aclose()
+        assert response.startswith(b"HTTP/1.1 40")
         assert steps.longest < 0.05
 
 

@@ -29,8 +29,8 @@ from tests.harness.raft.cluster import within
 
 async def test_client_is_identified_by_certificate_regardless_of_issuer(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
-        stranger = await site.connect_tls(generate())
-        assert (await stranger.request("GET", "/1.0")).metadata["auth"] == "untrusted"
+        outsider = await site.connect_tls(generate())
+        assert (await outsider.request("GET", "/1.0")).metadata["auth"] == "untrusted"
         member = await site.connect_tls(site.node.client_keypair)
         assert (await member.request("GET", "/1.0")).metadata["auth"] == "trusted"
 
@@ -38,8 +38,8 @@ async def test_client_is_identified_by_certificate_regardless_of_issuer(tmp_path
 async def test_ca_mode_trusts_only_ca_issued_clients(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         signer = authority()
-        shown, own = site.node.server_keypair, site.node.client_keypair
-        site.network = TlsListener(shown, own, signer.certificate)
+        info, own = site.node.server_keypair, site.node.client_keypair
+        site.network = TlsListener(info, own, signer.certificate)
         await site.nursery.start(site.network.run, site.server, site.server.serve)
         await site.network.listen([f"127.0.0.1:{free_port()}"])
         signed = issued(signer)
@@ -59,8 +59,8 @@ async def test_unparsable_certificate_is_untrusted(tmp_path: Path, authority: st
         site.network = TlsListener(site.node.server_keypair, site.node.client_keypair, authority)
         await site.nursery.start(site.network.run, site.server, site.server.serve)
         await site.network.listen([f"127.0.0.1:{free_port()}"])
-        stranger = await site.connect_tls(pair_with_invalid_version())
-        assert (await stranger.request("GET", "/1.0")).metadata["auth"] == "untrusted"
+        outsider = await site.connect_tls(pair_with_invalid_version())
+        assert (await outsider.request("GET", "/1.0")).metadata["auth"] == "untrusted"
 
 
 def test_unusable_server_key_pair_error_names_file() -> None:
@@ -230,8 +230,8 @@ async def test_certificate_and_address_changes_apply_immediately(tmp_path: Path)
         before, first = await site.connect_tls(), min(site.network.addresses)
         fresh = generate()
         site.network.set_certificates(fresh, site.node.client_keypair)
-        shown = ssl.DER_cert_to_PEM_cert((await site.connect_tls()).stream.getpeercert(binary_form=True))  # type: ignore[attr-defined]
-        assert shown.split() == fresh.certificate.split()
+        info = ssl.DER_cert_to_PEM_cert((await site.connect_tls()).stream.getpeercert(binary_form=True))  # type: ignore[attr-defined]
+        assert info.split() == fresh.certificate.split()
         await site.network.listen([f"127.0.0.1:{free_port()}"])
         assert (await (await site.connect_tls()).request("GET", "/")).status == 200
         assert (await before.request("GET", "/")).status == 200

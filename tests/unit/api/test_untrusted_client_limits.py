@@ -95,15 +95,15 @@ async def test_trickled_body_times_out(tmp_path: Path, monkeypatch: pytest.Monke
         async with trio.open_nursery() as nursery:
             nursery.start_soon(drip)
             with trio.fail_after(5):
-                answer = await client.read_response()
+                response = await client.read_response()
             nursery.cancel_scope.cancel()
-        assert (answer.status, answer.json["error"]) == (400, "The body was not complete after 0.5 s")
+        assert (response.status, response.json["error"]) == (400, "The body was not complete after 0.5 s")
 
 
 async def test_large_untrusted_body_is_rejected(tmp_path: Path) -> None:
     async with single_member(tmp_path, ROUTES) as site:
-        answer = await (await site.connect_tls()).request("POST", "/guest", b" " * 300_000)
-        assert answer.status == 413
+        response = await (await site.connect_tls()).request("POST", "/guest", b" " * 300_000)
+        assert response.status == 413
 
 
 UPGRADE = b"Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
@@ -142,9 +142,9 @@ async def test_malformed_requests_are_answered_without_error_logs(
         with structlog.testing.capture_logs() as logged, trio.fail_after(5):
             client = await site.connect()
             await client.stream.send_all(line + b" HTTP/1.1\r\nhost: l\r\n" + headers + b"\r\n")
-            answer = await client.stream.receive_some(65536)
+            response = await client.stream.receive_some(65536)
             await client.stream.aclose()
-        assert answer.startswith(b"HTTP/1.1 %d " % status), answer
+        assert response.startswith(b"HTTP/1.1 %d " % status), response
         assert not [entry for entry in logged if entry["log_level"] == "error"]
 
 
@@ -211,16 +211,16 @@ async def test_filtering_1000_images_does_not_block_event_loop(tmp_path: Path) -
 
         for _ in range(4):
             await site.node.store.transact(add, requestor="test", request="test")
-        stranger = await site.connect_tls()
-        assert len((await stranger.request("GET", "/1.0/images")).metadata) == 1000
+        outsider = await site.connect_tls()
+        assert len((await outsider.request("GET", "/1.0/images")).metadata) == 1000
         async with assert_loop_responsive(0.1):
-            assert (await stranger.request("GET", f"/1.0/images?filter={wanted}")).metadata == []
+            assert (await outsider.request("GET", f"/1.0/images?filter={wanted}")).metadata == []
 
 
 async def test_query_with_too_many_parameters_is_rejected(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
-        answer = await site.request("GET", "/1.0/certificates?" + "a=1&" * 10_000)
-        assert (answer.status, answer.json["error"]) == (400, "The request has more than 100 parameters")
+        response = await site.request("GET", "/1.0/certificates?" + "a=1&" * 10_000)
+        assert (response.status, response.json["error"]) == (400, "The request has more than 100 parameters")
 
 
 def alive(kind: type) -> int:
@@ -289,10 +289,10 @@ async def test_connection_with_operation_secret_is_not_evicted(tmp_path: Path, m
         await receive_into(socket, socket.send)
 
     async with single_member(tmp_path) as site, trio.open_nursery() as nursery:
-        made = site.node.operations.create(kind="websocket", description="", run=echo, sockets=sockets, caller=root)
-        url = f"{made.url}/websocket?secret={sockets.secrets['0']}"
-        stranger: Any = (await site.connect_tls()).stream
-        guest = await wrap_client_stream(nursery, stranger, "lxd", url)
+        created = site.node.operations.create(kind="websocket", description="", run=echo, sockets=sockets, caller=root)
+        url = f"{created.url}/websocket?secret={sockets.secrets['0']}"
+        outsider: Any = (await site.connect_tls()).stream
+        guest = await wrap_client_stream(nursery, outsider, "lxd", url)
         silent = [await connect_silently(site) for _ in range(30)]
         with trio.fail_after(10):
             await trio.lowlevel.wait_readable(silent[0])
@@ -314,8 +314,8 @@ async def test_body_of_tiny_chunks_does_not_block_event_loop(tmp_path: Path, pat
         head = f"POST {path} HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n".encode()
         async with assert_loop_responsive(0.1):
             await client.stream.send_all(head + TINY_CHUNKS + b"0\r\n\r\n")
-            answer = await client.stream.receive_some(65536)
-        assert answer.split()[1] == (b"200" if trusted else b"400" if path == "/guest" else b"403")
+            response = await client.stream.receive_some(65536)
+        assert response.split()[1] == (b"200" if trusted else b"400" if path == "/guest" else b"403")
 
 
 @pytest.mark.parametrize("form", ["2001:db8::{}", "::ffff:192.0.2.{}", "192.0.2.{}"])
@@ -341,23 +341,23 @@ async def test_client_certificate_chain_is_not_verified(tmp_path: Path) -> None:
     """Two threads perform all handshakes, including those of members."""
     pair = expensive_chain()
     async with single_member(tmp_path) as site:
-        began = time.process_time()
-        answer = await (await site.connect_tls(pair)).request("GET", "/1.0")
-        assert answer.status == 200
-        assert time.process_time() - began < 0.4  # Verification took over a second.
+        started = time.process_time()
+        response = await (await site.connect_tls(pair)).request("GET", "/1.0")
+        assert response.status == 200
+        assert time.process_time() - started < 0.4  # Verification took over a second.
 
 
 async def test_tls_key_update_flood_is_disconnected(tmp_path: Path) -> None:
     """Regression: 250 KB of KeyUpdate records blocked the loop for 0.25 s per untrusted connection."""
     async with single_member(tmp_path) as site:
-        stranger = cast(trio.SSLStream[trio.SocketStream], (await site.connect_tls()).stream)
+        outsider = cast(trio.SSLStream[trio.SocketStream], (await site.connect_tls()).stream)
         updates = KeyUpdates(site.node.directory / "client.keys")
         keys = b"".join(updates.next() for _ in range(9_000))
         with trio.fail_after(10):
             async with assert_loop_responsive(0.1):
                 with suppress(trio.BrokenResourceError):
-                    await stranger.transport_stream.send_all(keys)
-                    assert not await stranger.receive_some()
+                    await outsider.transport_stream.send_all(keys)
+                    assert not await outsider.receive_some()
 
 
 async def test_unread_download_uses_little_memory(tmp_path: Path) -> None:

@@ -73,11 +73,11 @@ async def test_stalled_client_gets_no_events_after_trust_is_revoked(tmp_path: Pa
             lambda one: member_db.remove(one, member_db.get_by_name(one, "m2")), requestor="", request=""
         )
         await trio.sleep(0.5)
-        secret, heard = _command(site)[1], bytearray()
+        secret, received = _command(site)[1], bytearray()
         with trio.fail_after(10), suppress(trio.BrokenResourceError):
             async for data in stream:
-                heard += data
-        assert heard.find(secret.encode()) < 0
+                received += data
+        assert received.find(secret.encode()) < 0
 
 
 async def test_oversized_message_closes_connection(tmp_path: Path) -> None:

@@ -36,8 +36,8 @@ def test_large_log_is_parsed_in_bounded_memory(tmp_path: Path) -> None:
         lines.write("(00.2) Error (criu/files.c:1): no\n(00.3) Error (criu/cr-dump.c:1): Dumping FAILED.\n")
     tracemalloc.start()
     try:
-        found = log_errors(tmp_path / "missing", file)
+        result = log_errors(tmp_path / "missing", file)
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()
-    assert found == "(00.2) Error (criu/files.c:1): no\n(00.3) Error (criu/cr-dump.c:1): Dumping FAILED."
+    assert result == "(00.2) Error (criu/files.c:1): no\n(00.3) Error (criu/cr-dump.c:1): Dumping FAILED."

@@ -68,8 +68,8 @@ def test_disk_limits_on_same_block_device_are_averaged() -> None:
 
 
 def test_network_priority_is_set_on_all_interfaces_with_cgroup_v1() -> None:
-    found = limits.network_priority(V1, "5")
-    assert {setting.value for setting in found} == {f"{name} 5" for _, name in socket.if_nameindex()}
+    result = limits.network_priority(V1, "5")
+    assert {setting.value for setting in result} == {f"{name} 5" for _, name in socket.if_nameindex()}
     assert limits.network_priority(V2, "5") == []
 
 

@@ -26,11 +26,11 @@ def flat(overlay: str, underlay: str, host: str, mtu: int = 1500, **more: str) -
 def test_overlay_subnet_is_derived_from_host_address(
     overlay: str, underlay: str, host: str, bridge: str, leases: str
 ) -> None:
-    found = flat(overlay, underlay, host)
-    assert found["ipv4.address"] == bridge
-    line = " ".join(command_line("fan0", Path("/d"), found))
+    result = flat(overlay, underlay, host)
+    assert result["ipv4.address"] == bridge
+    line = " ".join(command_line("fan0", Path("/d"), result))
     assert f"--listen-address={bridge.split('/')[0]} " in line and f"--dhcp-range {leases},1h -s lxd -S /lxd/" in line
-    assert f"ip saddr {overlay} ip daddr != {overlay} masquerade" in ruleset("fan0", found)
+    assert f"ip saddr {overlay} ip daddr != {overlay} masquerade" in ruleset("fan0", result)
 
 
 def test_bridge_mtu_fits_underlay() -> None:

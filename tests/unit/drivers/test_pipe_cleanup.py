@@ -49,11 +49,11 @@ async def test_pipe_is_closed_after_last_reader_thread_exits() -> None:
 async def test_close_is_deferred_while_all_threads_are_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the descriptor leaked, and the command that had received it was no longer tracked."""
     monkeypatch.setattr(blocking_io, "_TIMEOUT", 0.1)
-    answer, (reading, writing) = Event(), os.pipe()
+    response, (reading, writing) = Event(), os.pipe()
 
     async def wait() -> None:
         with suppress(DriverError):
-            await blocking_io.run_blocking("c1", answer.wait)
+            await blocking_io.run_blocking("c1", response.wait)
 
     async with trio.open_nursery() as nursery:
         for _ in range(int(blocking_io.thread_limiter("c1").total_tokens)):
@@ -63,21 +63,21 @@ async def test_close_is_deferred_while_all_threads_are_busy(monkeypatch: pytest.
         await HostEnd("c1", writing).aclose()
         assert is_open(reading) and is_open(writing)
     finally:
-        answer.set()
+        response.set()
     await until(lambda: not is_open(reading) and not is_open(writing))
 
 
 async def test_terminal_is_closed_if_client_cancels_during_open() -> None:
-    answer, ends = Event(), list[int]()
+    response, ends = Event(), list[int]()
 
     def open_slowly() -> list[int]:
         ends.extend(os.openpty())
-        assert answer.wait(10)
+        assert response.wait(10)
         return ends
 
     async with trio.open_nursery() as client:
         client.start_soon(lambda: blocking_io.open_files("c1", open_slowly, list))
         await until(lambda: bool(ends))
         client.cancel_scope.cancel()
-    answer.set()
+    response.set()
     await until(lambda: not any(map(is_open, ends)))

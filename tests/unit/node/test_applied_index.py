@@ -19,12 +19,12 @@ OWN = Identity("cluster", 1, 1)
 
 def journal(*voters: int) -> RaftLog:
     """Return a log with the durable entries 2 to 5 of term 3, none of them known to be committed."""
-    made = RaftLog(SegmentHeader(OWN, 1, 0, Members(voters), 3, None))
+    created = RaftLog(SegmentHeader(OWN, 1, 0, Members(voters), 3, None))
     for index in range(2, 6):
-        made.add(NO_OP, index, 3)
-    made.take_batch()
-    made.mark_durable()
-    return made
+        created.add(NO_OP, index, 3)
+    created.take_batch()
+    created.mark_durable()
+    return created
 
 
 def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> WatermarkWriter:
@@ -44,14 +44,14 @@ def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> Water
     ids=["held", "another entry is there", "not held", "of another epoch"],
 )
 def test_matching_applied_index_advances_commit_index(bookmark: AppliedWatermark, commit: int) -> None:
-    (found := journal(1, 2, 3)).restore_watermark(bookmark)
-    assert found.commit == commit
+    (result := journal(1, 2, 3)).restore_watermark(bookmark)
+    assert result.commit == commit
 
 
 def test_applied_index_is_needed_until_sole_voter_config_is_durable() -> None:
     """A restart would find three voters and apply only the entries known to be committed."""
-    (found := journal(1, 2, 3)).add(pack([], 1, Members((1,))), 6, 3)
-    assert found.members.voters == (1,) and found.watermark(5) == AppliedWatermark(OWN, 5, 3)
+    (result := journal(1, 2, 3)).add(pack([], 1, Members((1,))), 6, 3)
+    assert result.members.voters == (1,) and result.watermark(5) == AppliedWatermark(OWN, 5, 3)
 
 
 def test_sole_voter_needs_no_applied_index() -> None:

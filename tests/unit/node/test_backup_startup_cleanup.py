@@ -11,9 +11,9 @@ from lxdnode.raft.fsm.state import State
 
 
 async def test_startup_cleanup_keeps_uploads_of_current_daemon(tmp_path: Path) -> None:
-    folder = tmp_path / "backups"
-    folder.mkdir()
-    (folder / ".import-before").touch()
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    (directory / ".import-before").touch()
     node = SimpleNamespace(
         directory=tmp_path,
         member=1,
@@ -21,6 +21,6 @@ async def test_startup_cleanup_keeps_uploads_of_current_daemon(tmp_path: Path) -
         store=SimpleNamespace(view=lambda: View(State())),
     )
     backups = Backups(cast(Any, node), cast(Any, None), cast(Any, None))
-    (folder / ".import-early").touch()  # The API accepts requests before container recovery has finished.
+    (directory / ".import-early").touch()  # The API accepts requests before container recovery has finished.
     await backups.recover()
-    assert [path.name for path in folder.iterdir()] == [".import-early"]
+    assert [path.name for path in directory.iterdir()] == [".import-early"]

@@ -51,9 +51,9 @@ class PoolDatabase(FakeDatabase):
         return self.view.get(POOLS, id) is not None
 
     def pool(self, id: str) -> Pool:
-        found = self.view.get(POOLS, id)
-        assert found is not None
-        return found
+        result = self.view.get(POOLS, id)
+        assert result is not None
+        return result
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ from lxdnode.node.instances.running.runner import LiveUpdateQueue
 async def test_stalled_updates_do_not_block_others_or_lose_requests(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    goes_on, begun = trio.Event(), list[str]()
+    goes_on, started = trio.Event(), list[str]()
 
     async def apply(id: str) -> None:
-        begun.append(id)
+        started.append(id)
         if id != "other":
             await goes_on.wait()
 
@@ -22,14 +22,14 @@ async def test_stalled_updates_do_not_block_others_or_lose_requests(
     for number in range(10):
         updates.schedule(str(number))
     await trio.testing.wait_all_tasks_blocked()
-    assert len(begun) == 4
+    assert len(started) == 4
     with trio.fail_after(2):
         await updates.schedule("other").wait()
     again = updates.schedule("0")
     assert updates.schedule("0") is again
     goes_on.set()
     await again.wait()
-    assert begun.count("0") == 2
+    assert started.count("0") == 2
 
 
 async def test_failure_reaches_waiter_and_next_update_runs(nursery: trio.Nursery) -> None:

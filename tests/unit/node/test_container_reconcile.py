@@ -23,9 +23,9 @@ class Host:
         self.documents, self.notes, self.done = FakeDatabase(), LocalState(directory), list[tuple[str, str]]()
         store = SimpleNamespace(view=lambda: self.documents.view)
         node = SimpleNamespace(member=1, store=store, local_state=self.notes, locks=Locks())
-        found = trio.Event()
-        found.set()
-        runner = SimpleNamespace(discovered=found, apply=self._note("apply"), kill_by_name=self._note("end"))
+        result = trio.Event()
+        result.set()
+        runner = SimpleNamespace(discovered=result, apply=self._note("apply"), kill_by_name=self._note("end"))
         data = SimpleNamespace(release=self._note("leave"))
         shared = SimpleNamespace(
             active_containers=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], is_taken_over=_no

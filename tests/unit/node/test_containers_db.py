@@ -30,9 +30,9 @@ def test_empty_config_value_means_unset(world: ContainerDatabase) -> None:
     world.transact(lambda draft: profile_db.create(draft, Profile(name="loose", config=loose)))
     plugged = {"root": ROOT["root"] | {"size": ""}}
     world.create("c1", config=loose, devices=plugged, profiles=["strict", "loose"])
-    found = expand(world.view, "c1")
-    assert found.config["limits.memory"] == "1GB" and "user.x" not in found.config
-    assert found.container.devices == ROOT
+    result = expand(world.view, "c1")
+    assert result.config["limits.memory"] == "1GB" and "user.x" not in result.config
+    assert result.container.devices == ROOT
     world.transact(lambda draft: profile_db.replace(draft, "strict", "", {"limits.memory": ""}, plugged))
     assert world.view.get_by_name(PROFILES, "strict")[1] == Profile(name="strict", devices=ROOT)
     world.update("c1", config={"limits.memory": "", "user.y": "1"})
@@ -75,8 +75,8 @@ def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: Contai
 def test_nic_network_property_resolves_to_parent(world: ContainerDatabase) -> None:
     nic = {"type": "nic", "network": "lxdbr0", "name": "eth0"}
     world.create("c1", devices={"eth0": nic})
-    found = expand(world.view, "c1")
-    assert found.devices["eth0"] == nic and [one.parent for one in nics_of(found)] == ["lxdbr0"]
+    result = expand(world.view, "c1")
+    assert result.devices["eth0"] == nic and [one.parent for one in nics_of(result)] == ["lxdbr0"]
     with pytest.raises(NodeError, match='Cannot use "parent" property in conjunction with "network"'):
         world.create("c2", devices={"eth0": nic | {"parent": "br0"}})
 
@@ -125,9 +125,9 @@ def test_instance_types() -> None:
 
 def test_new_container_has_volatile_keys(world: ContainerDatabase) -> None:
     world.create("c1")
-    found = expand(world.view, "c1")
-    assert found.container.phase == "created" and found.container.pool == "default"
-    keys = found.status.volatile
+    result = expand(world.view, "c1")
+    assert result.container.phase == "created" and result.container.pool == "default"
+    keys = result.status.volatile
     assert keys["volatile.eth0.name"] == "eth0" and keys["volatile.eth0.hwaddr"].startswith("00:16:3e:")
     assert keys["volatile.apply_template"] == "create" and keys["volatile.last_state.idmap"] == "[]"
     assert decode(keys["volatile.idmap.next"]) == HOST.range.full_map()  # type: ignore[union-attr]  # HOST has a range.
@@ -307,8 +307,8 @@ def test_update_rollback_does_not_restore_applied_templates(world: ContainerData
     new = expand(world.view, "c1")
     world.transact(lambda draft: instance_db.transition(draft, "c1", RUNNING, apply_template=None))
     world.transact(lambda draft: instance_db.roll_back_update(draft, old, new, HOST))
-    found = expand(world.view, "c1")
-    assert found.container == old.container and "volatile.apply_template" not in found.config
+    result = expand(world.view, "c1")
+    assert result.container == old.container and "volatile.apply_template" not in result.config
 
 
 def test_update_rollback_does_not_undo_takeover(world: ContainerDatabase) -> None:

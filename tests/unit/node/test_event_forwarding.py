@@ -29,7 +29,7 @@ async def _fed(directory: Path, patch: pytest.MonkeyPatch, data: bytes, silent: 
         server.receive_data(bytes(await theirs.receive_some()))
         with suppress(trio.BrokenResourceError):
             await theirs.send_all(server.send(AcceptConnection()) + data)
-            while (heard := await theirs.receive_some()) and heard[0] != 0x88:  # A close frame.
+            while (received := await theirs.receive_some()) and received[0] != 0x88:  # A close frame.
                 pass
         ended.set()
 

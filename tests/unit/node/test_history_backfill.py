@@ -39,10 +39,10 @@ class Others:
 async def test_gaps_are_rescanned_only_when_offline_member_returns(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    draft, two = Tx(State()), Others()
+    tx, two = Tx(State()), Others()
     for number in (1, 2):
-        draft.put(MEMBERS, str(number), Member(number=number))
-    store = cast(Store, SimpleNamespace(view=lambda: draft, member=1))
+        tx.put(MEMBERS, str(number), Member(number=number))
+    store = cast(Store, SimpleNamespace(view=lambda: tx, member=1))
     own = SimpleNamespace(
         history=two, watch=lambda *tables: Watch(set(), frozenset(tables)), liveness=lambda: {2: two.age}
     )

@@ -31,10 +31,10 @@ class FakeHistory:
         self.after = 1
 
     def change(self, rule: Any, author: str = "unix:0", request: str = "TEST") -> None:
-        draft = Tx(self.state)
-        rule(draft)
+        tx = Tx(self.state)
+        rule(tx)
         at = NOON + self.state.index
-        change = msgspec.structs.replace(draft.transaction(author, request, 1), at=at)
+        change = msgspec.structs.replace(tx.transaction(author, request, 1), at=at)
         applied = apply(self.state, self.state.index + 1, [change])
         self.state = applied.state
         archived = HistoryEntry(self.state.index, pack([encode(change)], SCHEMA_VERSION), applied.replaced)
@@ -63,11 +63,11 @@ def _profile(name: str, description: str) -> Any:
 @pytest.fixture
 def told() -> FakeHistory:
     """A history with indexes 2 to 21, in which three authors alternately update profiles a and b."""
-    made = FakeHistory()
+    created = FakeHistory()
     for number in range(20):
         name = "ab"[number % 2]
-        made.change(_profile(name, str(number)), author=f"unix:{number % 3}", request=f"PUT /1.0/profiles/{name}")
-    return made
+        created.change(_profile(name, str(number)), author=f"unix:{number % 3}", request=f"PUT /1.0/profiles/{name}")
+    return created
 
 
 def _indexes(found: QueryResult) -> list[int]:

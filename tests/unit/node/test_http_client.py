@@ -51,24 +51,24 @@ async def test_redirect_to_invalid_host_fails_with_proxy() -> None:
 
 @pytest.mark.parametrize("body", ["[]", "", "{", '{"more": ' + "[" * 100_000])
 def test_malformed_envelope_raises_node_error(body: str) -> None:
-    answer = HttpResponse(200, {}, body.encode())
+    response = HttpResponse(200, {}, body.encode())
     with pytest.raises(NodeError, match="unexpected response with status 200"):
-        answer.metadata()
+        response.metadata()
 
 
 async def test_redirect_is_followed_and_path_is_quoted() -> None:
     async with (
-        answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") as there,
-        answering(f"HTTP/1.1 302 Found\r\nLocation: {there}/with space/ä?q=ö\r\n\r\n") as url,
+        answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") as present,
+        answering(f"HTTP/1.1 302 Found\r\nLocation: {present}/with space/ä?q=ö\r\n\r\n") as url,
     ):
         assert (await http_client.fetch(url, limit=10)).body == b"ok"
 
 
 async def test_authorization_is_not_sent_to_other_host_on_redirect() -> None:
     asked: list[bytes] = []
-    async with answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", asked) as there:
+    async with answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", asked) as present:
         for host, is_told in (("localhost", False), ("127.0.0.1", True)):
-            moved = there.replace("127.0.0.1", host)
+            moved = present.replace("127.0.0.1", host)
             async with answering(f"HTTP/1.1 302 Found\r\nLocation: {moved}/\r\n\r\n") as url:
                 await http_client.fetch(url, limit=10, headers={"authorization": "secret"})
             assert (b"secret" in asked[-1]) == is_told
@@ -116,10 +116,10 @@ async def test_http_request_is_sent_to_proxy_in_absolute_form() -> None:
     asked: list[bytes] = []
     async with answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", asked) as proxy:
         through = proxy.replace("http://", "http://me:p%40ss@")
-        answer = await http_client.fetch(
+        response = await http_client.fetch(
             "http://images.example/a?b", http_client.ConnectionOptions(proxies=Proxies(http=through)), limit=10
         )
-    assert answer.body == b"ok"
+    assert response.body == b"ok"
     assert asked[0].startswith(b"GET http://images.example/a?b HTTP/1.1\r\n")
     assert b"\r\nhost: images.example\r\n" in asked[0].lower()
     assert b"\r\nproxy-authorization: Basic bWU6cEBzcw==\r\n" in asked[0]
@@ -147,11 +147,11 @@ async def test_https_is_tunnelled_through_proxy_and_pinned(tmp_path: Path) -> No
         nursery.start_soon(trio.serve_listeners, serve, [listener])
         proxies = Proxies(https=f"127.0.0.1:{listener.socket.getsockname()[1]}")
         url = "https://images.example/x"
-        answer = await http_client.fetch(url, http_client.ConnectionOptions(pair.certificate, proxies), limit=10)
+        response = await http_client.fetch(url, http_client.ConnectionOptions(pair.certificate, proxies), limit=10)
         with pytest.raises(NodeError, match="Unable to connect to: 127.0.0.1:.*: the server presented certificate"):
             await http_client.fetch(url, http_client.ConnectionOptions(generate().certificate, proxies), limit=10)
         nursery.cancel_scope.cancel()
-    assert answer.body == b"ok"
+    assert response.body == b"ok"
     assert asked[0].startswith(b"CONNECT images.example:443 HTTP/1.1\r\n") and asked[1].startswith(b"GET /x HTTP/1.1")
 
 

@@ -43,6 +43,6 @@ def test_interrupted_save_leaves_old_or_new_pair(tmp_path: Path, monkeypatch: py
 
 
 def test_text_around_pem_certificate_is_ignored() -> None:
-    made, other = keypair.generate(), keypair.generate()
-    chain = f"Certificate:\n    Data: -----\n{made.certificate}\nsubject=issuer\r\n{other.certificate}\n"
-    assert keypair.check(chain, made.key).fingerprint == made.fingerprint
+    created, other = keypair.generate(), keypair.generate()
+    chain = f"Certificate:\n    Data: -----\n{created.certificate}\nsubject=issuer\r\n{other.certificate}\n"
+    assert keypair.check(chain, created.key).fingerprint == created.fingerprint

@@ -27,10 +27,10 @@ async def test_second_pass_includes_mmap_writes(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     target.mkdir()
-    here, there = websocket_pair()
+    here, present = websocket_pair()
 
     async def receive() -> None:
-        sink = Sink(there, lambda text: None)
+        sink = Sink(present, lambda text: None)
         await sink.receive_header()
         await sink.send_header()
         for _pass in range(2):
@@ -54,12 +54,12 @@ async def test_second_pass_includes_mmap_writes(tmp_path: Path) -> None:
 async def test_container_resumes_if_sink_goes_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "_IDLE_TIMEOUT", 0.5)
     source, target, state = (tmp_path / name for name in ("source", "target", "state"))
-    for folder in (source, target, state):
-        folder.mkdir()
-    (here, there), stood = websocket_pair(), list[str]()
+    for directory in (source, target, state):
+        directory.mkdir()
+    (here, present), stood = websocket_pair(), list[str]()
 
     async def receive() -> None:
-        sink = Sink(there, lambda text: None, live=True)
+        sink = Sink(present, lambda text: None, live=True)
         await sink.receive_header()
         await sink.send_header()
         await sink.receive_files(target, "c")
@@ -163,15 +163,15 @@ async def test_freeze_time_limit_scales_with_transfer_size(
 
 async def test_final_pass_includes_concurrent_renames_and_mmap_writes(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
-    for folder in (source / "release/one", source / "current", target):
-        folder.mkdir(parents=True)
+    for directory in (source / "release/one", source / "current", target):
+        directory.mkdir(parents=True)
     (source / "a").write_bytes(bytes(range(256)) * 40_000)
     for name, text in (("release/one", "1"), ("current", "2")):  # Same size and mtime.
         (source / name / "version").write_text(text)
         os.utime(source / name / "version", (1, 1))
     (source / "b").hardlink_to(source / "a")
-    (here, there), messages = websocket_pair(), 0
-    sending, receiving = await here.get("files"), await there.get("files")
+    (here, present), messages = websocket_pair(), 0
+    sending, receiving = await here.get("files"), await present.get("files")
     send_message = sending.send
 
     async def send_and_rename(message: str | bytes) -> None:

@@ -12,15 +12,15 @@ from lxdnode.raft.fsm.state import State
 
 def changed(own: dict[str, str], *, config: dict[str, str] | None = None, **new: str) -> Pool:
     """Return a single-member pool after updating the given keys."""
-    draft, part = Tx(State()), MemberState(state="created", config=own)
+    tx, part = Tx(State()), MemberState(state="created", config=own)
     pool = Pool(name="p", driver="lvm", phase="created", config=config or {}, parts={"1": part})
-    draft.put(POOLS, "id", pool)
+    tx.put(POOLS, "id", pool)
     pools_db.replace(
-        draft, "id", "", pool.config_for(1) | {key.replace("_", ".", 1): value for key, value in new.items()}, 1
+        tx, "id", "", pool.config_for(1) | {key.replace("_", ".", 1): value for key, value in new.items()}, 1
     )
-    found = draft.get(POOLS, "id")
-    assert found is not None
-    return found
+    result = tx.get(POOLS, "id")
+    assert result is not None
+    return result
 
 
 def test_volume_group_rename_updates_source_if_it_named_group() -> None:

@@ -28,10 +28,10 @@ from lxdnode.raft.node import RaftNode
 
 async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace, Endpoints]:
     own = keypair.load_or_generate(tmp_path, "server")
-    draft = Tx(State())
+    tx = Tx(State())
     document = Member(number=1, voter=True, fingerprint=own.fingerprint, certificate=own.certificate, proves_of=0)
-    draft.put(MEMBERS, "1", document)
-    log = RaftNode.create(tmp_path / "raft", cluster="c", initial=draft.transaction("test", "test", 1))
+    tx.put(MEMBERS, "1", document)
+    log = RaftNode.create(tmp_path / "raft", cluster="c", initial=tx.transaction("test", "test", 1))
     await nursery.start(log.run)
     store, listener = Store(log, 1), SimpleNamespace(set_certificates=lambda *_: None)
     members = SimpleNamespace(reachable=lambda: {1})
@@ -62,9 +62,9 @@ async def test_key_stays_trusted_when_failed_rotation_is_retried(
         return await commit(transaction, timeout)
 
     async def look() -> None:
-        found = member_db.find_member(store.view(), 1)
-        assert found is not None
-        assert node.client_keypair.fingerprint in member_db.pins(store.view(), found)
+        result = member_db.find_member(store.view(), 1)
+        assert result is not None
+        assert node.client_keypair.fingerprint in member_db.pins(store.view(), result)
 
     with monkeypatch.context() as patch, pytest.raises(Unavailable):
         patch.setattr(log, "commit", lose_quorum)

@@ -47,9 +47,9 @@ async def test_removal_is_rolled_back_if_demotion_times_out(
     monkeypatch.setattr(remove_member, "LEAVE_TIMEOUT", 0.2)
     with pytest.raises(Unavailable, match="m3 did not give up its vote"):
         await _removals(log, tmp_path).remove("m3", force=True, requestor="test")
-    found = store.view().get(MEMBERS, "3")
-    assert found is not None
-    assert found.phase == "member"
+    result = store.view().get(MEMBERS, "3")
+    assert result is not None
+    assert result.phase == "member"
 
 
 async def test_late_rollback_does_not_cancel_removal_by_another_member(tmp_path: Path, nursery: trio.Nursery) -> None:
@@ -71,10 +71,10 @@ async def test_removal_is_rolled_back_when_its_initiator_is_removed(tmp_path: Pa
     cluster = Cluster(tmp_path, nursery)
     await cluster.bootstrap(3)
     await cluster.logs[1].wait_until_caught_up()
-    draft = Tx(cluster.logs[1].state)
-    member_db.begin_removal(draft, 3, remover=2)
-    member_db.remove(draft, Member(number=2))
-    assert [(one.number, one.phase) for one in member_db.members(draft)] == [(1, "member"), (3, "member")]
+    tx = Tx(cluster.logs[1].state)
+    member_db.begin_removal(tx, 3, remover=2)
+    member_db.remove(tx, Member(number=2))
+    assert [(one.number, one.phase) for one in member_db.members(tx)] == [(1, "member"), (3, "member")]
 
 
 async def test_no_demotion_while_needed_voter_has_hung_disk(tmp_path: Path, nursery: trio.Nursery) -> None:

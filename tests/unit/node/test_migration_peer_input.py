@@ -41,10 +41,10 @@ async def test_source_times_out_on_silent_sink(
 
 @pytest.mark.parametrize("sent", [-(1 << 63), -62135596800, 0, 1 << 40, (1 << 63) - 1])
 def test_snapshot_with_any_timestamp_can_be_rendered(sent: int) -> None:
-    draft = Tx(State())
-    draft.put(CONTAINERS, "id", Container(name="c", member=1))
-    record = _snapshot_record(draft, Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
-    assert 1970 <= render_snapshot(draft, "id", record).created_at.year <= 9999
+    tx = Tx(State())
+    tx.put(CONTAINERS, "id", Container(name="c", member=1))
+    record = _snapshot_record(tx, Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
+    assert 1970 <= render_snapshot(tx, "id", record).created_at.year <= 9999
 
 
 def test_subvolume_path_with_invalid_utf8_is_rejected() -> None:

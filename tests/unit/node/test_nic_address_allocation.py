@@ -27,9 +27,9 @@ def allocate(world: ContainerDatabase, config: dict[str, str], *leases: Lease, i
 
 @pytest.fixture
 def world() -> ContainerDatabase:
-    made = ContainerDatabase()
-    made.create("c1", devices={"eth0": FILTERED})
-    return made
+    created = ContainerDatabase()
+    created.create("c1", devices={"eth0": FILTERED})
+    return created
 
 
 @pytest.mark.parametrize(

@@ -60,10 +60,10 @@ def member(monkeypatch: pytest.MonkeyPatch, responds_after: float, heartbeats_fo
         return "response"
 
     store = Mock(**{"log.liveness": lambda: {2: max(trio.current_time() - last_heartbeat, 0.1)}})
-    made = peers.Peers(Path(), store)
-    monkeypatch.setattr(made, "request", request)
+    created = peers.Peers(Path(), store)
+    monkeypatch.setattr(created, "request", request)
     monkeypatch.setattr(peers, "name_of", lambda *_: "m2")
-    return made
+    return created
 
 
 async def test_query_waits_for_a_slow_member_that_sends_heartbeats(

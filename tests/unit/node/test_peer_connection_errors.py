@@ -44,11 +44,11 @@ async def test_disconnect_before_request_raises_node_error() -> None:
 
 
 async def test_missing_local_certificate_raises_unavailable(tmp_path: Path) -> None:
-    draft = Tx(State())
+    tx = Tx(State())
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
-    draft.put(MEMBERS, "2", Member(number=2, name="two", address=address))
-    peers = Peers(tmp_path, cast(Store, SimpleNamespace(view=lambda: draft)))
+    tx.put(MEMBERS, "2", Member(number=2, name="two", address=address))
+    peers = Peers(tmp_path, cast(Store, SimpleNamespace(view=lambda: tx)))
     async with listener:
         with pytest.raises(Unavailable, match=r"server\.crt"):
             await peers.connect(2)

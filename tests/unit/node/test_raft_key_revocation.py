@@ -34,11 +34,11 @@ async def _take_another_key(site: ApiMember) -> None:
 
 
 async def _rest_of(stream: trio.abc.Stream) -> bytes:
-    heard = b""
+    received = b""
     with trio.fail_after(10), suppress(trio.BrokenResourceError):
         async for data in stream:
-            heard += data
-    return heard
+            received += data
+    return received
 
 
 async def test_incoming_connection_is_ignored_after_key_change(tmp_path: Path, nursery: trio.Nursery) -> None:

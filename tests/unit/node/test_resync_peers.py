@@ -31,11 +31,11 @@ from lxdnode.raft.storage.log import Identity
 
 def _log() -> RaftNode:
     """Return a fake, static log of a two-member cluster."""
-    draft = Tx(State())
-    draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
+    tx = Tx(State())
+    tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
     for number in (1, 2):
-        draft.put(MEMBERS, str(number), Member(number=number, address=f"10.0.0.{number}:8443"))
-    state = apply(State(), 1, [draft.transaction("unix:0", "test", 1)]).state
+        tx.put(MEMBERS, str(number), Member(number=number, address=f"10.0.0.{number}:8443"))
+    state = apply(State(), 1, [tx.transaction("unix:0", "test", 1)]).state
     own = SimpleNamespace(state=state, identity=Identity("c", 1, 1), watch=lambda *_: Watch(set(), frozenset()))
     return cast(RaftNode, own)
 
@@ -71,9 +71,9 @@ async def test_peer_list_differs_from_first_release_format(
 async def test_saved_address_is_used_until_log_catches_up(tmp_path: Path, index: int, port: int) -> None:
     """Outdated records must determine neither a peer's address nor its key."""
     keypair.load_or_generate(tmp_path, "server")
-    draft = Tx(State())
-    draft.put(MEMBERS, "2", Member(number=2, address="127.0.0.1:1"))
-    state = apply(State(), index, [draft.transaction("unix:0", "test", 1)]).state
+    tx = Tx(State())
+    tx.put(MEMBERS, "2", Member(number=2, address="127.0.0.1:1"))
+    state = apply(State(), index, [tx.transaction("unix:0", "test", 1)]).state
     refetch = Resync(tmp_path, SavedMembership(Identity("c", 1, 1), []), cast(RaftSupervisor, None))
     refetch._start = ResyncResponse(Identity("c", 1, 1), 1, 2, [PeerInfo(2, "127.0.0.1:2", "00")])
     refetch._session = cast(RaftSession, SimpleNamespace(log=SimpleNamespace(state=state)))

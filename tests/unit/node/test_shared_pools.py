@@ -25,7 +25,7 @@ POOL = Pool(name="p", driver="ceph")
 @pytest.fixture
 def removed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the storage pools whose OSD pools were deleted."""
-    found: list[str] = []
+    result: list[str] = []
 
     async def create(pool: Ceph) -> dict[str, str]:
         await trio.lowlevel.checkpoint()
@@ -33,11 +33,11 @@ def removed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     async def delete(pool: Ceph) -> None:
         await trio.lowlevel.checkpoint()
-        found.append(pool.pool)
+        result.append(pool.pool)
 
     monkeypatch.setattr(Ceph, "create", create)
     monkeypatch.setattr(Ceph, "delete", delete)
-    return found
+    return result
 
 
 async def test_osd_pool_is_kept_when_creation_outcome_is_unknown(
@@ -52,10 +52,12 @@ async def test_osd_pool_is_kept_when_creation_outcome_is_unknown(
     shared = SharedPools(node, pools=None)  # type: ignore[arg-type]  # Not used when creating a pool.
 
     async def create(error: Exception | None = None) -> None:
-        async with shared.creating(POOL) as made:
+        async with shared.creating(POOL) as created:
             if error:
                 raise error
-            await node.store.transact(lambda draft: pools_db.begin(draft, made, me), requestor="test", request="create")
+            await node.store.transact(
+                lambda draft: pools_db.begin(draft, created, me), requestor="test", request="create"
+            )
 
     with pytest.raises(NodeError, match="refused"):
         await create(NodeError("refused"))

@@ -37,9 +37,9 @@ def product(aliases: str = "x", arch: str = "amd64", **more: object) -> dict[str
 
 def test_squashfs_and_its_specific_hash_are_preferred() -> None:
     versions = {"20180720": version(combined_squashfs_sha256=A, combined_rootxz_sha256=B, combined_sha256=C)}
-    found = read(product(versions=versions)).find("x")
-    assert (found.fingerprint, found.size) == (A, 30)
-    assert [(file.part, file.url, file.sha256) for file in found.files] == [
+    result = read(product(versions=versions)).find("x")
+    assert (result.fingerprint, result.size) == (A, 30)
+    assert [(file.part, file.url, file.sha256) for file in result.files] == [
         ("metadata", f"{SERVER}/d/lxd.tar.xz", "m"),
         ("rootfs", f"{SERVER}/d/root.squashfs", "s"),
     ]
@@ -51,8 +51,8 @@ def test_squashfs_and_its_specific_hash_are_preferred() -> None:
 
 def test_alias_resolves_to_newest_version() -> None:
     versions = {f"2018072{day}": version(combined_sha256=one) for day, one in ((1, A), (3, B), (2, C))}
-    found = read(product(aliases="x,y/z", versions=versions))
-    assert {name: found.find(name).fingerprint for name in ("x", "x/amd64", "y/z", "aaa", C)} == {
+    result = read(product(aliases="x,y/z", versions=versions))
+    assert {name: result.find(name).fingerprint for name in ("x", "x/amd64", "y/z", "aaa", C)} == {
         "x": B, "x/amd64": B, "y/z": B, "aaa": A, C: C,
     }  # fmt: skip
 
@@ -67,9 +67,9 @@ def test_alias_without_architecture_uses_host_architecture(monkeypatch: pytest.M
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     arm = product(arch="arm64", versions={"20200101": version(combined_sha256=A)})
     intel = product(versions={"20180101": version(combined_sha256=B)})
-    found = read(arm, intel)
-    assert found.find("x").fingerprint == B
-    assert found.find("x/arm64").fingerprint == A
+    result = read(arm, intel)
+    assert result.find("x").fingerprint == B
+    assert result.find("x/arm64").fingerprint == A
 
 
 def test_invalid_versions_are_skipped() -> None:
@@ -82,18 +82,18 @@ def test_invalid_versions_are_skipped() -> None:
         "20180103": no_root,
         "20180104": {"items": {}},
     }
-    found = read(product(versions=versions), product(arch="z80", versions={"20180101": version(combined_sha256=A)}))
-    assert (found.images, found.aliases) == ({}, {})
+    result = read(product(versions=versions), product(arch="z80", versions={"20180101": version(combined_sha256=A)}))
+    assert (result.images, result.aliases) == ({}, {})
 
 
 def test_missing_or_ambiguous_image_gives_lxd_error() -> None:
     versions = {"20180101": version(combined_sha256="1" + A[1:]), "20180102": version(combined_sha256="1" + B[1:])}
-    found = read(product(versions=versions))
+    result = read(product(versions=versions))
     with pytest.raises(NodeError, match="^Provided partial image fingerprint matches more than one image$"):
-        found.find("1")
+        result.find("1")
     for name in ("2", ""):
         with pytest.raises(NodeError, match="^The requested image couldn't be found.$"):
-            found.find(name)
+            result.find(name)
 
 
 def test_ubuntu_prefix_is_stripped_on_ubuntu_server() -> None:
@@ -105,8 +105,8 @@ def test_ubuntu_prefix_is_stripped_on_ubuntu_server() -> None:
 
 def test_long_product_name_is_not_copied_per_version() -> None:
     versions = {f"20180101_{number}": version(combined_sha256=f"{number:064}") for number in range(50)}
-    found = read(product(os="x" * 2**20, release_title="y" * 2**20, versions=versions))
-    assert 0 < sum(len(one.image.properties["description"]) for one in found.images.values() if one.image) < 2**20
+    result = read(product(os="x" * 2**20, release_title="y" * 2**20, versions=versions))
+    assert 0 < sum(len(one.image.properties["description"]) for one in result.images.values() if one.image) < 2**20
 
 
 @pytest.mark.parametrize("key", ["os", "release", "support_eol"])
@@ -115,9 +115,9 @@ def test_long_product_field_is_not_processed_per_version(key: str) -> None:
     count = 50 if key == "support_eol" else 3000
     versions = {f"{2000 + number * 7919 % 3001}0101": version(combined_sha256=A) for number in range(count)}
     products = [product(versions=versions) | {key: "x" * (12 << 20) + end} for end in ("x", "x")]
-    begun = time.thread_time()
+    started = time.thread_time()
     read(*products)
-    assert time.thread_time() - begun < 1
+    assert time.thread_time() - started < 1
 
 
 async def test_index_with_invalid_utf8_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

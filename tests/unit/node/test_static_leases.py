@@ -42,7 +42,7 @@ async def put(store: Store, table: Table[R], id: str, record: R) -> None:
 
 async def ends(hosts: used_by.StaticLeases, store: Store) -> dict[str, list[str]]:
     """Map each network to the last digit of each of its MAC addresses."""
-    return {name: [host.hwaddr[-1] for host in found] for name, found in (await hosts.by_network(store.log)).items()}
+    return {name: [host.hwaddr[-1] for host in result] for name, result in (await hosts.by_network(store.log)).items()}
 
 
 async def test_only_changed_containers_are_read(

@@ -33,10 +33,10 @@ def commit(state: State, draft: Tx) -> State:
 
 def with_thing(**fields: object) -> State:
     state = State()
-    draft = Tx(state)
-    draft.put(THINGS, "1", msgspec.convert({"name": "one", **fields}, Thing))
-    draft.register_name("thing", "one", "1")
-    return commit(state, draft)
+    tx = Tx(state)
+    tx.put(THINGS, "1", msgspec.convert({"name": "one", **fields}, Thing))
+    tx.register_name("thing", "one", "1")
+    return commit(state, tx)
 
 
 def test_record_is_read_back_by_name() -> None:
@@ -47,9 +47,9 @@ def test_record_is_read_back_by_name() -> None:
 
 
 def test_duplicate_name_is_rejected() -> None:
-    draft = Tx(with_thing())
+    tx = Tx(with_thing())
     with pytest.raises(AlreadyExists):
-        draft.register_name("thing", "one", "2")
+        tx.register_name("thing", "one", "2")
 
 
 @pytest.mark.parametrize("name", ["", "/", "a//", "/a", "a//b", ".", "a/..", "a\nb", "a\0", "\x7f"])
@@ -60,18 +60,18 @@ def test_name_unreachable_by_url_is_rejected(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["a", "a/b", "a/b/", ".a", "a.b..c", "ä ö", "a\\b", "%2F"])
 def test_unusual_but_reachable_name_is_accepted(name: str) -> None:
-    draft = Tx(State())
-    draft.register_name("thing", name, "1")
-    assert commit(State(), draft).get("names", "default/thing", name)
+    tx = Tx(State())
+    tx.register_name("thing", name, "1")
+    assert commit(State(), tx).get("names", "default/thing", name)
 
 
 def test_second_concurrent_update_conflicts() -> None:
     state = with_thing()
     drafts = [Tx(state), Tx(state)]
-    for number, draft in enumerate(drafts):
-        thing = draft.get(THINGS, "1")
+    for number, tx in enumerate(drafts):
+        thing = tx.get(THINGS, "1")
         assert thing is not None
-        draft.put(THINGS, "1", msgspec.structs.replace(thing, config={"by": str(number)}))
+        tx.put(THINGS, "1", msgspec.structs.replace(thing, config={"by": str(number)}))
     state = commit(state, drafts[0])
     second = apply(state, state.index + 1, [drafts[1].transaction("test", "TEST", 1)])
     assert isinstance(second.outcomes[0], Conflict)
@@ -80,22 +80,22 @@ def test_second_concurrent_update_conflicts() -> None:
 
 def test_peek_adds_no_precondition() -> None:
     state = with_thing()
-    draft = Tx(state)
-    assert draft.peek.get(THINGS, "1") is not None
-    assert draft.is_empty
-    assert draft.transaction("test", "TEST", 1).expects == ()
+    tx = Tx(state)
+    assert tx.peek.get(THINGS, "1") is not None
+    assert tx.is_empty
+    assert tx.transaction("test", "TEST", 1).expects == ()
 
 
 def test_transaction_reads_its_own_uncached_writes() -> None:
     state = with_thing()
     for value in ("x", "y"):
-        draft = Tx(state)
-        draft.put(THINGS, "2", Thing(name=value))
-        found = draft.get(THINGS, "2")
-        assert found is not None and found.name == value
-        assert [id for id, _thing in draft.all(THINGS)] == ["1", "2"]
-        draft.delete(THINGS, "2")
-        assert draft.get(THINGS, "2") is None
+        tx = Tx(state)
+        tx.put(THINGS, "2", Thing(name=value))
+        result = tx.get(THINGS, "2")
+        assert result is not None and result.name == value
+        assert [id for id, _thing in tx.all(THINGS)] == ["1", "2"]
+        tx.delete(THINGS, "2")
+        assert tx.get(THINGS, "2") is None
 
 
 def test_decode_cache_is_bounded() -> None:
@@ -130,34 +130,34 @@ def test_update_preserves_unknown_fields() -> None:
 
 def test_claim_has_one_owner() -> None:
     state = State()
-    draft = Tx(state)
-    draft.claim("ipv4:net", "10.0.0.5", "container:1")
-    draft.claim("ipv4:net", "10.0.0.5", "container:1")
-    state = commit(state, draft)
+    tx = Tx(state)
+    tx.claim("ipv4:net", "10.0.0.5", "container:1")
+    tx.claim("ipv4:net", "10.0.0.5", "container:1")
+    state = commit(state, tx)
     with pytest.raises(AlreadyExists, match=r"ipv4:net/10\.0\.0\.5 is in use by container:1"):
         Tx(state).claim("ipv4:net", "10.0.0.5", "container:2")
-    draft = Tx(state)
-    draft.release("ipv4:net", "10.0.0.5")
-    draft.claim("ipv4:net", "10.0.0.5", "container:2")
-    commit(state, draft)
+    tx = Tx(state)
+    tx.release("ipv4:net", "10.0.0.5")
+    tx.claim("ipv4:net", "10.0.0.5", "container:2")
+    commit(state, tx)
 
 
 def test_users_are_derived_from_references() -> None:
     state = State()
-    draft = Tx(state)
-    draft.add_reference("profile:p", "container:b")
-    draft.add_reference("profile:p", "container:a")
-    state = commit(state, draft)
+    tx = Tx(state)
+    tx.add_reference("profile:p", "container:b")
+    tx.add_reference("profile:p", "container:a")
+    state = commit(state, tx)
     assert View(state).users("profile:p") == ["container:a", "container:b"]
-    draft = Tx(state)
-    draft.remove_reference("profile:p", "container:a")
-    assert View(commit(state, draft)).users("profile:p") == ["container:b"]
+    tx = Tx(state)
+    tx.remove_reference("profile:p", "container:a")
+    assert View(commit(state, tx)).users("profile:p") == ["container:b"]
 
 
 def test_group_read_time_is_independent_of_other_writes() -> None:
     """A recovery deletes all other members' containers, each with its snapshot group, in one transaction."""
-    draft, began = Tx(State()), time.thread_time()
+    tx, started = Tx(State()), time.thread_time()
     for group in map(str, range(15_000)):
-        draft.delete(THINGS, "1", group)
-        assert not draft.raw_records(THINGS.name, group)
-    assert time.thread_time() - began < 2
+        tx.delete(THINGS, "1", group)
+        assert not tx.raw_records(THINGS.name, group)
+    assert time.thread_time() - started < 2

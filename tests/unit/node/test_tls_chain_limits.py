@@ -162,10 +162,10 @@ async def test_expensive_client_keys_are_rejected_unparsed(
     accepted = TLSStream(ours, make_context(keypair.generate()))
     async with theirs, trio.open_nursery() as nursery, accepted:
         nursery.start_soon(shake, TLSStream(theirs, context_presenting(chain(), version), is_client=True))
-        began = time.thread_time()
+        started = time.thread_time()
         with pytest.raises(trio.BrokenResourceError, match="handshake failed"):
             await accepted.do_handshake(at_once)
-        assert time.thread_time() - began < CPU_LIMIT
+        assert time.thread_time() - started < CPU_LIMIT
 
 
 @pytest.mark.parametrize("suite", [b"AES_128_GCM_SHA256", b"AES_256_GCM_SHA384", b"CHACHA20_POLY1305_SHA256"])
@@ -191,10 +191,10 @@ async def test_chain_in_several_records_is_checked_with_each_tls13_suite(suite: 
 async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_path: Path, version: int) -> None:
     keypair.load_or_generate(tmp_path, "server")
     async with serving(context_presenting(own_curves(), version)) as port:
-        began = time.thread_time()
+        started = time.thread_time()
         with pytest.raises(Unavailable):
             await dial(tmp_path, f"127.0.0.1:{port}", {"00"})
-        assert time.thread_time() - began < CPU_LIMIT
+        assert time.thread_time() - started < CPU_LIMIT
 
 
 @VERSIONS
@@ -202,10 +202,10 @@ async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_pa
 async def test_expensive_keys_from_image_server_do_not_block_event_loop(version: int) -> None:
     """A man in the middle can present them, because the server is authenticated only afterwards."""
     async with serving(context_presenting(own_curves(), version)) as port:
-        began = time.thread_time()
+        started = time.thread_time()
         with pytest.raises(trio.BrokenResourceError, match="expected 00"):
             await http_client.connect_tls("127.0.0.1", port, "00")
-        assert time.thread_time() - began < CPU_LIMIT
+        assert time.thread_time() - started < CPU_LIMIT
 
 
 @VERSIONS
@@ -215,9 +215,9 @@ async def test_client_certificate_is_not_checked_against_issuer(version: int) ->
     accepted = TLSStream(ours, make_context(keypair.generate()))
     async with theirs, trio.open_nursery() as nursery, accepted:
         nursery.start_soon(shake, TLSStream(theirs, context_presenting(chain, version, first), is_client=True))
-        began = time.thread_time()
+        started = time.thread_time()
         await accepted.do_handshake(at_once)
-        assert time.thread_time() - began < CPU_LIMIT
+        assert time.thread_time() - started < CPU_LIMIT
         assert accepted.certificate == first.public_bytes(Encoding.DER)
 
 
@@ -228,13 +228,13 @@ async def test_member_is_identified_by_leaf_certificate_only(
 ) -> None:
     keypair.load_or_generate(tmp_path, "server")
     first, *others = chain()
-    context, shown = context_presenting(others, version, first), fingerprint_of(first.public_bytes(Encoding.DER))
+    context, info = context_presenting(others, version, first), fingerprint_of(first.public_bytes(Encoding.DER))
     async with serving(context) as port, serving(context) as again:
-        began = time.thread_time()
-        with pytest.raises(Unavailable, match=f"the server presented certificate {shown}"):
+        started = time.thread_time()
+        with pytest.raises(Unavailable, match=f"the server presented certificate {info}"):
             await dial(tmp_path, f"127.0.0.1:{port}", {"00"})
-        await trio.aclose_forcefully(await dial(tmp_path, f"127.0.0.1:{again}", {shown}))
-        assert time.thread_time() - began < CPU_LIMIT
+        await trio.aclose_forcefully(await dial(tmp_path, f"127.0.0.1:{again}", {info}))
+        assert time.thread_time() - started < CPU_LIMIT
 
 
 def many_lists(size: int) -> x509.Certificate:

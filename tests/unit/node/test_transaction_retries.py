@@ -36,8 +36,8 @@ async def _increment(store: Store, transaction: str | None = None, undo: Rollbac
     """Increment a counter, which reveals a duplicate commit."""
 
     def rule(draft: Tx) -> None:
-        found = draft.get(PROFILES, "counter")
-        draft.put(PROFILES, "counter", Profile(name="counter", description=str(_count(found) + 1)))
+        result = draft.get(PROFILES, "counter")
+        draft.put(PROFILES, "counter", Profile(name="counter", description=str(_count(result) + 1)))
 
     await store.transact(rule, requestor="test", request="raise", transaction=transaction, undo=undo)
 
@@ -62,9 +62,9 @@ async def _increment_with_lost_result(store: Store, monkeypatch: pytest.MonkeyPa
 
 
 def _id_in(unknown: Unavailable) -> str:
-    found = re.search("X-LXD-Node-Transaction: ([0-9a-f-]+)", str(unknown))
-    assert found
-    return found[1]
+    result = re.search("X-LXD-Node-Transaction: ([0-9a-f-]+)", str(unknown))
+    assert result
+    return result[1]
 
 
 async def test_immediate_retry_is_deduplicated(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,7 +234,7 @@ async def test_in_doubt_transaction_stops_at_conflict_despite_leader_loss(
 
 async def test_concurrent_retry_returns_only_committed_result(store: Store) -> None:
     """Each run of a creating transaction function generates a different ID."""
-    transaction, answers = store.new_id(), list[str]()
+    transaction, responses = store.new_id(), list[str]()
 
     def create(draft: Tx) -> str:
         id = store.new_id()
@@ -243,12 +243,12 @@ async def test_concurrent_retry_returns_only_committed_result(store: Store) -> N
 
     async def ask() -> None:
         with suppress(AlreadyDone):
-            answers.append(await store.transact(create, requestor="test", request="create", transaction=transaction))
+            responses.append(await store.transact(create, requestor="test", request="create", transaction=transaction))
 
     async with trio.open_nursery() as both:
         both.start_soon(ask)
         both.start_soon(ask)
-    assert answers == [id for id, _profile in store.view().all(PROFILES)]
+    assert responses == [id for id, _profile in store.view().all(PROFILES)]
 
 
 async def test_retry_after_conflict_detects_that_original_committed(

@@ -75,14 +75,14 @@ class SharedPoolCluster:
         self.one, self.two = (self.daemon(number) for number in (1, 2))
 
     def daemon(self, number: int) -> Volumes:
-        log, folder = self.cluster.logs[number], self.cluster.directory / f"state{number}"
-        driver = FakeCeph(folder, "p", {})
+        log, directory = self.cluster.logs[number], self.cluster.directory / f"state{number}"
+        driver = FakeCeph(directory, "p", {})
         driver.images, driver.held = self.images, self.held
         driver.mount_point.mkdir(parents=True, exist_ok=True)
         node: Any = SimpleNamespace(
-            store=Store(log, number), log=log, member=number, local_state=LocalState(folder / "notes")
+            store=Store(log, number), log=log, member=number, local_state=LocalState(directory / "notes")
         )
-        node.watermark = WatermarkWriter(folder, node.store)
+        node.watermark = WatermarkWriter(directory, node.store)
         node.locks, node.retry_queue, node.wait_until_ready = Locks(), RetryQueue(), trio.lowlevel.checkpoint
         pools: Any = SimpleNamespace(driver=lambda name: driver, mount_lock=lambda name: nullcontext())
         return Volumes(node, pools)

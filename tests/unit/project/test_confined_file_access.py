@@ -107,7 +107,7 @@ def calls(module: Path) -> Iterator[str]:
 
 def test_unconfined_file_access_matches_allowlist() -> None:
     modules = [module for package in PACKAGES for module in sorted((TOP / package).rglob("*.py"))]
-    found = {call for module in modules for call in calls(module)}
+    result = {call for module in modules for call in calls(module)}
     assert len(modules) > 100
-    assert sorted(found - ALLOWED_CALLS.keys()) == []
-    assert sorted(ALLOWED_CALLS.keys() - found) == []  # No stale entries.
+    assert sorted(result - ALLOWED_CALLS.keys()) == []
+    assert sorted(ALLOWED_CALLS.keys() - result) == []  # No stale entries.

@@ -79,8 +79,8 @@ def _history(chance: random.Random, count: int) -> list[Operation]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_random_valid_history_passes_until_bad_read_is_added(seed: int) -> None:
-    chance = random.Random(seed)
-    history = _history(chance, 120)
+    rng = random.Random(seed)
+    history = _history(rng, 120)
     assert is_linearizable(history)
     end = max(one.returned for one in history if one.returned != NEVER)
     wrong = did("read", "never written", end + 1, end + 2)

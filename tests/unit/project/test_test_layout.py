@@ -22,5 +22,5 @@ def test_every_form_of_import_is_detected() -> None:
 
 
 def test_no_module_imports_a_test_module_or_conftest() -> None:
-    found = [f"{path}: {line}" for path in TESTS.rglob("*.py") for line in imported_test_modules(path.read_text())]
-    assert found == [], "Move shared code to tests/harness"
+    result = [f"{path}: {line}" for path in TESTS.rglob("*.py") for line in imported_test_modules(path.read_text())]
+    assert result == [], "Move shared code to tests/harness"

@@ -74,21 +74,21 @@ def _an_entry_of_an_older_term(off: Collection[str] = ()) -> None:
 
 
 def _an_entry_that_the_leader_has_not_on_its_disk(off: Collection[str] = ()) -> None:
-    lone = ScriptedMember(off=off)
-    lone.lead()
-    lone.worker.held = True
-    lone.propose()
-    lone.acknowledge(2, lone.driver.journal.last)
-    assert not lone.results, "committed with the entry on only one of three disks"
-    lone.acknowledge(3, lone.driver.journal.last)
-    assert lone.results, "not committed with the entry on two of three disks"
+    standalone = ScriptedMember(off=off)
+    standalone.lead()
+    standalone.worker.held = True
+    standalone.propose()
+    standalone.acknowledge(2, standalone.driver.journal.last)
+    assert not standalone.results, "committed with the entry on only one of three disks"
+    standalone.acknowledge(3, standalone.driver.journal.last)
+    assert standalone.results, "not committed with the entry on two of three disks"
 
 
 @pytest.mark.parametrize(
     ("rule", "schedule"),
     [
-        ("own_terms_commit", _an_entry_of_an_older_term),
-        ("own_entries_are_durable", _an_entry_that_the_leader_has_not_on_its_disk),
+        ("commit_current_term_only", _an_entry_of_an_older_term),
+        ("fsync_before_commit", _an_entry_that_the_leader_has_not_on_its_disk),
     ],
 )
 def test_commit_rule_prevents_unsafe_commit(rule: str, schedule: Callable[[Collection[str]], None]) -> None:
@@ -100,54 +100,54 @@ def test_commit_rule_prevents_unsafe_commit(rule: str, schedule: Callable[[Colle
 @pytest.mark.parametrize(("size", "most"), [(10, MAX_UNCOMMITTED[0]), (500_000, 9)])
 def test_uncommitted_entries_are_bounded(size: int, most: int) -> None:
     """If the followers' disks are full but their links are up, the leader's log could grow without limit."""
-    lone = ScriptedMember()
-    lone.lead()
+    standalone = ScriptedMember()
+    standalone.lead()
     for _ in range(most + 20):
-        lone.propose(bytes(size))
-    assert lone.driver.journal.last - lone.driver.core.commit == most
+        standalone.propose(bytes(size))
+    assert standalone.driver.journal.last - standalone.driver.core.commit == most
     for _ in range(most):
-        lone.acknowledge(2, lone.driver.journal.last)
-    assert lone.results, "queued proposals must be appended once the log has space"
+        standalone.acknowledge(2, standalone.driver.journal.last)
+    assert standalone.results, "queued proposals must be appended once the log has space"
 
 
 def test_new_sole_voter_restarts_on_full_disk_with_acknowledged_writes() -> None:
-    lone = ScriptedMember((1, 2))
-    lone.lead()
-    lone.worker.held = True
-    lone.wait(IDLE_COMMIT + 0.02)  # A sync is in progress, so both proposals share the next record.
-    lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(2, voter=False),)))
-    lone.propose(b"last")
-    lone.worker.held = False
-    lone.settle()
-    acknowledged = lone.driver.state.get("t", "", "n")
+    standalone = ScriptedMember((1, 2))
+    standalone.lead()
+    standalone.worker.held = True
+    standalone.wait(IDLE_COMMIT + 0.02)  # A sync is in progress, so both proposals share the next record.
+    standalone.propose(change=transaction(standalone.driver.state, 1, writes=(member_put(2, voter=False),)))
+    standalone.propose(b"last")
+    standalone.worker.held = False
+    standalone.settle()
+    acknowledged = standalone.driver.state.get("t", "", "n")
     assert acknowledged is not None
-    lone.disk.full = True
-    lone.start()
-    assert lone.driver.disk_full
-    assert lone.driver.state.get("t", "", "n") == acknowledged
+    standalone.disk.full = True
+    standalone.start()
+    assert standalone.driver.disk_full
+    assert standalone.driver.state.get("t", "", "n") == acknowledged
 
 
 def test_sole_voter_on_full_disk_does_not_accumulate_read_requests() -> None:
-    lone = ScriptedMember((1,))
-    lone.disk.full = True
-    lone.start()
-    lone.driver.reads.begin(lambda: None)
-    lone.wait(5)
-    assert len(lone.driver.reads._requests) == 1
+    standalone = ScriptedMember((1,))
+    standalone.disk.full = True
+    standalone.start()
+    standalone.driver.reads.begin(lambda: None)
+    standalone.wait(5)
+    assert len(standalone.driver.reads._requests) == 1
 
 
 def test_startup_on_full_disk_rewrites_log_despite_cache_eviction() -> None:
-    lone = ScriptedMember((1,))
-    lone.wait(IDLE_COMMIT + 0.1)
-    lone.worker.held = True
-    lone.propose(b"in the page cache")
-    lone.worker.die(lone.disk, 1)
-    lone.disk.full = True
-    lone.start()
-    lone.disk.evict()
-    lone.disk.full = False
-    lone.wait(DISK_RETRY + 0.1)
-    lone.propose(b"acknowledged")
-    acknowledged = lone.driver.state.get("t", "", "n")
-    lone.lose_power()
-    assert lone.driver.state.get("t", "", "n") == acknowledged
+    standalone = ScriptedMember((1,))
+    standalone.wait(IDLE_COMMIT + 0.1)
+    standalone.worker.held = True
+    standalone.propose(b"in the page cache")
+    standalone.worker.die(standalone.disk, 1)
+    standalone.disk.full = True
+    standalone.start()
+    standalone.disk.evict()
+    standalone.disk.full = False
+    standalone.wait(DISK_RETRY + 0.1)
+    standalone.propose(b"acknowledged")
+    acknowledged = standalone.driver.state.get("t", "", "n")
+    standalone.lose_power()
+    assert standalone.driver.state.get("t", "", "n") == acknowledged

@@ -19,37 +19,37 @@ _steps = st.lists(st.tuples(_ids, st.integers(0, 3), st.booleans()), max_size=40
 
 @given(_steps)
 def test_results_within_window_match_dict_model(steps: list[tuple[str, int, bool]]) -> None:
-    answers, model, index = ResultTable(), dict[str, tuple[int, TxResult]](), 100
+    responses, model, index = ResultTable(), dict[str, tuple[int, TxResult]](), 100
     for identity, further, refused in steps:
         index += further
         first = index - _KEPT
         known = model.get(identity, (0, 0))
-        assert answers.get(identity, first) == (known[1] if known[0] >= first else None)
+        assert responses.get(identity, first) == (known[1] if known[0] >= first else None)
         if known[0] < first:
-            answer = Conflict(index, Expect("t", "g", "n", 1)) if refused else index
-            model[identity] = (index, answer)
-            answers = answers.add(identity, index, answer, first)
-    kept = {identity: answer for identity, (given, answer) in model.items() if given >= index - _KEPT}
-    rows = [row for row in answers.rows(index - _KEPT, index) if row is not None]
-    assert {identity: answer for _, row in rows for identity, answer in row} == kept
+            response = Conflict(index, Expect("t", "g", "n", 1)) if refused else index
+            model[identity] = (index, response)
+            responses = responses.add(identity, index, response, first)
+    kept = {identity: response for identity, (given, response) in model.items() if given >= index - _KEPT}
+    rows = [row for row in responses.rows(index - _KEPT, index) if row is not None]
+    assert {identity: response for _, row in rows for identity, response in row} == kept
     assert [at for at, _ in rows] == sorted({model[identity][0] for identity in kept})
     read = ResultTable.from_rows(rows)
-    assert all(read.get(identity, index - _KEPT) == answers.get(identity, index - _KEPT) for identity in model)
+    assert all(read.get(identity, index - _KEPT) == responses.get(identity, index - _KEPT) for identity in model)
 
 
 def test_old_results_are_evicted() -> None:
-    answers = ResultTable()
+    responses = ResultTable()
     for index in range(40_000):
-        answers = answers.add(str(uuid.UUID(int=index, version=4)), index, index, index - 10_000)
-    assert sum(map(len, answers.buckets.values())) < 44 * 20_000
-    assert len([row for row in answers.rows(30_000, 39_999) if row is not None]) == 10_000
+        responses = responses.add(str(uuid.UUID(int=index, version=4)), index, index, index - 10_000)
+    assert sum(map(len, responses.buckets.values())) < 44 * 20_000
+    assert len([row for row in responses.rows(30_000, 39_999) if row is not None]) == 10_000
 
 
 def test_result_uses_under_80_bytes() -> None:
     tracemalloc.start()
-    answers = ResultTable()
+    responses = ResultTable()
     for index in range(20_000):
-        answers = answers.add(str(uuid.uuid4()), index, index, 0)
+        responses = responses.add(str(uuid.uuid4()), index, index, 0)
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert used / 20_000 < 80

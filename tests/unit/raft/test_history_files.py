@@ -27,18 +27,18 @@ def _recorded_puts(lone: ScriptedMember) -> list[tuple[str, bytes, bytes | None]
     """Return (name, value, previous value) for each put in the history, in order."""
     chunks = [chunk for chunks in history_files.read_oldest_first(lone.disk, 2) for chunk in chunks]
     assert [one.after for one in chunks[1:]] == [one.index for one in chunks[:-1]], "the history has a gap"
-    found = []
+    result = []
     for one in (one for chunk in chunks for one in chunk.entries):
         for change, before in one.transactions():
             puts = zip(change.writes, before, strict=True)
-            found += [(put.name, put.value, old) for put, old in puts if isinstance(put, Put) and put.table == "t"]
-    return found
+            result += [(put.name, put.value, old) for put, old in puts if isinstance(put, Put) and put.table == "t"]
+    return result
 
 
 def _alone(**limits: int) -> ScriptedMember:
-    lone = ScriptedMember((1,), limits=Limits(**limits))
-    lone.wait(0.1)
-    return lone
+    standalone = ScriptedMember((1,), limits=Limits(**limits))
+    standalone.wait(0.1)
+    return standalone
 
 
 def _set(lone: ScriptedMember, value: str, name: str = "n") -> None:
@@ -46,69 +46,69 @@ def _set(lone: ScriptedMember, value: str, name: str = "n") -> None:
 
 
 def test_changes_are_recorded_with_previous_values() -> None:
-    lone = _alone()
+    standalone = _alone()
     for value in ("one", "two"):
-        _set(lone, value)
-    assert _recorded_puts(lone) == []  # The history is written asynchronously.
-    lone.wait(history_files.CHUNK_SECONDS + 0.1)
-    assert _recorded_puts(lone) == [("n", b"one", None), ("n", b"two", b"one")]
+        _set(standalone, value)
+    assert _recorded_puts(standalone) == []  # The history is written asynchronously.
+    standalone.wait(history_files.CHUNK_SECONDS + 0.1)
+    assert _recorded_puts(standalone) == [("n", b"one", None), ("n", b"two", b"one")]
 
 
 def test_history_is_complete_without_duplicates_after_power_loss() -> None:
-    lone, values = _alone(snapshot_entries=8, trail_entries=2), []
+    standalone, values = _alone(snapshot_entries=8, trail_entries=2), []
     for number in range(60):
         values.append(str(number).encode())
-        _set(lone, str(number))
+        _set(standalone, str(number))
         if number % 7 == 0:
-            lone.wait(1.1)
+            standalone.wait(1.1)
         if number % 5 == 0:
-            lone.lose_power()
-            lone.wait(0.1)
-    lone.wait(1.1)
-    assert lone.driver.journal.base > 40  # The Raft log alone no longer has all entries.
-    assert _recorded_puts(lone) == [
+            standalone.lose_power()
+            standalone.wait(0.1)
+    standalone.wait(1.1)
+    assert standalone.driver.journal.base > 40  # The Raft log alone no longer has all entries.
+    assert _recorded_puts(standalone) == [
         ("n", value, before) for before, value in zip([None, *values], values, strict=False)
     ]
 
 
 @pytest.mark.parametrize("kept", range(0, 120, 7))
 def test_torn_tail_is_truncated(kept: int) -> None:
-    lone = _alone()
-    _set(lone, "one")
-    lone.wait(1.1)
-    name = next(name for name in lone.disk.names() if name.startswith("history-"))
-    whole = lone.disk.size(name)
-    _set(lone, "two")
-    lone.wait(1.1)
-    lone.disk.truncate(name, min(whole + kept, lone.disk.size(name)))
-    lone.start()
-    lone.wait(1.1)
-    assert _recorded_puts(lone) == [("n", b"one", None), ("n", b"two", b"one")]
+    standalone = _alone()
+    _set(standalone, "one")
+    standalone.wait(1.1)
+    name = next(name for name in standalone.disk.names() if name.startswith("history-"))
+    whole = standalone.disk.size(name)
+    _set(standalone, "two")
+    standalone.wait(1.1)
+    standalone.disk.truncate(name, min(whole + kept, standalone.disk.size(name)))
+    standalone.start()
+    standalone.wait(1.1)
+    assert _recorded_puts(standalone) == [("n", b"one", None), ("n", b"two", b"one")]
 
 
 def test_installed_snapshot_leaves_gap_until_backfilled() -> None:
-    lone = ScriptedMember()
-    lone.append(2, 2, [entry(3, 3, transaction(State(), 1, writes=(_put("a"),)))], term=3, commit_index=3)
-    lone.wait(1.1)
+    standalone = ScriptedMember()
+    standalone.append(2, 2, [entry(3, 3, transaction(State(), 1, writes=(_put("a"),)))], term=3, commit_index=3)
+    standalone.wait(1.1)
     state = apply(State(), 50, [transaction(State(), 1, writes=(_put("b"),))]).state
     data = b"".join(snapshot_file.encode(SnapshotHeader(Identity("lone", 1, 2), 50, 3, Members((1, 2, 3)), 1), state))
-    lone.append(2, 3, [], term=3, commit_index=3)  # Member 2 is still the leader.
-    lone.receive(2, "snapshot", index=50, offset=0, size=len(data), data=data)
-    lone.settle()
-    assert lone.driver.archive.written == 50  # Readers need not wait, and see the gap immediately.
-    lone.append(2, 50, [entry(51, 3, transaction(state, 1, writes=(_put("c"),)))], term=3, commit_index=51)
-    lone.wait(1.1)
-    assert history_files.gaps(lone.disk, 51) == [(3, 50)]
-    lone.driver.archive.files.insert([_chunk(3, 20), _chunk(20, 50)])
-    assert history_files.gaps(lone.disk, 51) == []
-    assert _recorded_puts(lone) == [
+    standalone.append(2, 3, [], term=3, commit_index=3)  # Member 2 is still the leader.
+    standalone.receive(2, "snapshot", index=50, offset=0, size=len(data), data=data)
+    standalone.settle()
+    assert standalone.driver.archive.written == 50  # Readers need not wait, and see the gap immediately.
+    standalone.append(2, 50, [entry(51, 3, transaction(state, 1, writes=(_put("c"),)))], term=3, commit_index=51)
+    standalone.wait(1.1)
+    assert history_files.gaps(standalone.disk, 51) == [(3, 50)]
+    standalone.driver.archive.files.insert([_chunk(3, 20), _chunk(20, 50)])
+    assert history_files.gaps(standalone.disk, 51) == []
+    assert _recorded_puts(standalone) == [
         ("a", b"value", None),
         ("20", b"x", b"old"),
         ("50", b"x", b"old"),
         ("c", b"value", None),
     ]
-    lone.lose_power()
-    assert history_files.gaps(lone.disk, 51) == []
+    standalone.lose_power()
+    assert history_files.gaps(standalone.disk, 51) == []
 
 
 def test_history_that_starts_late_has_leading_gap() -> None:
@@ -157,107 +157,107 @@ def test_history_can_be_paged_in_both_directions() -> None:
 
 
 def test_full_disk_does_not_block_and_backlog_is_bounded() -> None:
-    lone = _alone()
-    lone.wait(1.1)
-    lone.disk.full = True
-    at = lone.driver.archive.last
+    standalone = _alone()
+    standalone.wait(1.1)
+    standalone.disk.full = True
+    at = standalone.driver.archive.last
     command = pack([encode(transaction(State(), 1, writes=(_put("big", b"x" * 200_000),)))], SCHEMA_VERSION)
     for index in range(at + 1, at + 100):
-        lone.driver.archive.add(index, command, ((0, (None,)),), 1.0)
-        lone.step(0.01)
-        assert lone.driver.archive._bytes < history_files.BACKLOG_BYTES + 300_000
-    lone.driver.archive._drop_backlog()
-    lone.settle()
-    assert lone.driver.archive.written == at + 99  # Readers do not wait for dropped entries.
-    lone.disk.full = False
-    lone.driver.archive.add(at + 100, command, ((0, (None,)),), 1.0)
-    lone.driver.archive.request_flush()
-    lone.wait(1.2)
-    assert lone.driver.archive.failure is None and lone.driver.archive.written == at + 100
-    assert history_files.gaps(lone.disk, at + 100)[0] == (at, at + 99)
+        standalone.driver.archive.add(index, command, ((0, (None,)),), 1.0)
+        standalone.step(0.01)
+        assert standalone.driver.archive._bytes < history_files.BACKLOG_BYTES + 300_000
+    standalone.driver.archive._drop_backlog()
+    standalone.settle()
+    assert standalone.driver.archive.written == at + 99  # Readers do not wait for dropped entries.
+    standalone.disk.full = False
+    standalone.driver.archive.add(at + 100, command, ((0, (None,)),), 1.0)
+    standalone.driver.archive.request_flush()
+    standalone.wait(1.2)
+    assert standalone.driver.archive.failure is None and standalone.driver.archive.written == at + 100
+    assert history_files.gaps(standalone.disk, at + 100)[0] == (at, at + 99)
 
 
 def test_unreadable_segment_does_not_prevent_startup() -> None:
-    lone = _alone()
-    _set(lone, "one")
-    lone.wait(1.2)
-    read, [bad] = lone.disk.read, [name for name in lone.disk.names() if name.startswith("history-")]
+    standalone = _alone()
+    _set(standalone, "one")
+    standalone.wait(1.2)
+    read, [bad] = standalone.disk.read, [name for name in standalone.disk.names() if name.startswith("history-")]
 
     def fail(name: str, offset: int = 0, size: int = -1) -> bytes:
         if name == bad:
             raise OSError(errno.EIO, "input/output error")
         return read(name, offset, size)
 
-    lone.disk.read = fail  # type: ignore[method-assign]
-    lone.start()
-    assert lone.driver.archive.files.read_error is not None
-    _set(lone, "two")
-    lone.wait(1.2)
-    assert lone.driver.archive.failure is None
-    lone.disk.read = read  # type: ignore[method-assign]
-    assert ("n", b"two", b"one") in _recorded_puts(lone)
+    standalone.disk.read = fail  # type: ignore[method-assign]
+    standalone.start()
+    assert standalone.driver.archive.files.read_error is not None
+    _set(standalone, "two")
+    standalone.wait(1.2)
+    assert standalone.driver.archive.failure is None
+    standalone.disk.read = read  # type: ignore[method-assign]
+    assert ("n", b"two", b"one") in _recorded_puts(standalone)
 
 
 def test_write_after_failed_write_leaves_no_gap() -> None:
     """The history is flushed before a snapshot, even while an earlier write is in progress."""
-    lone = _alone()
-    lone.wait(1.1)
-    append, failures = lone.disk.append, [OSError(errno.EIO, "input/output error")]
+    standalone = _alone()
+    standalone.wait(1.1)
+    append, failures = standalone.disk.append, [OSError(errno.EIO, "input/output error")]
 
     def fail_once(name: str, data: bytes) -> None:
         if name.startswith("history") and failures:
             raise failures.pop()
         append(name, data)
 
-    lone.disk.append = fail_once  # type: ignore[method-assign]
-    lone.snapshots.held = True
+    standalone.disk.append = fail_once  # type: ignore[method-assign]
+    standalone.snapshots.held = True
     for value in ("one", "two"):
-        _set(lone, value)
-        lone.driver.archive.write(sync=True)
-    lone.snapshots.held = False
-    lone.step()
+        _set(standalone, value)
+        standalone.driver.archive.write(sync=True)
+    standalone.snapshots.held = False
+    standalone.step()
     assert not failures
-    lone.start()
-    lone.wait(1.2)
-    assert _recorded_puts(lone) == [("n", b"one", None), ("n", b"two", b"one")]
+    standalone.start()
+    standalone.wait(1.2)
+    assert _recorded_puts(standalone) == [("n", b"one", None), ("n", b"two", b"one")]
 
 
 def test_log_is_not_compacted_while_history_write_fails() -> None:
-    lone = _alone(snapshot_entries=5, trail_entries=0)
-    append, values = lone.disk.append, [str(number).encode() for number in range(8)]
+    standalone = _alone(snapshot_entries=5, trail_entries=0)
+    append, values = standalone.disk.append, [str(number).encode() for number in range(8)]
 
     def refuse_history(name: str, data: bytes) -> None:
         if name.startswith("history"):
             raise OSError(errno.ENOSPC, "no space left on device")
         append(name, data)
 
-    lone.disk.append = refuse_history  # type: ignore[method-assign]
+    standalone.disk.append = refuse_history  # type: ignore[method-assign]
     for value in values:
-        _set(lone, value.decode())
-    lone.disk.append = append  # type: ignore[method-assign]
-    lone.lose_power()
-    lone.wait(1.1)
-    assert _recorded_puts(lone) == [
+        _set(standalone, value.decode())
+    standalone.disk.append = append  # type: ignore[method-assign]
+    standalone.lose_power()
+    standalone.wait(1.1)
+    assert _recorded_puts(standalone) == [
         ("n", value, before) for before, value in zip([None, *values], values, strict=False)
     ]
 
 
 def test_older_half_of_history_is_dropped_on_full_disk() -> None:
-    lone = _alone(history_segment_bytes=500)
+    standalone = _alone(history_segment_bytes=500)
     for number in range(8):
-        _set(lone, str(number))
-        lone.wait(1.1)
-    kept = [name for name in sorted(lone.disk.names()) if name.startswith("history-")]
+        _set(standalone, str(number))
+        standalone.wait(1.1)
+    kept = [name for name in sorted(standalone.disk.names()) if name.startswith("history-")]
     assert len(kept) == 5
-    lone.disk.full = True
-    _set(lone, "more")
-    lone.wait(0.1)
-    assert [name for name in sorted(lone.disk.names()) if name.startswith("history-")] == kept[len(kept) // 2 :]
-    lone.disk.full = False
-    lone.wait(2.2)
-    assert [chunk.index for page in history_files.read_oldest_first(lone.disk, 0) for chunk in page][
+    standalone.disk.full = True
+    _set(standalone, "more")
+    standalone.wait(0.1)
+    assert [name for name in sorted(standalone.disk.names()) if name.startswith("history-")] == kept[len(kept) // 2 :]
+    standalone.disk.full = False
+    standalone.wait(2.2)
+    assert [chunk.index for page in history_files.read_oldest_first(standalone.disk, 0) for chunk in page][
         -1
-    ] == lone.driver.state.index
+    ] == standalone.driver.state.index
 
 
 def test_chunks_can_be_clipped_to_index_range() -> None:
@@ -268,12 +268,12 @@ def test_chunks_can_be_clipped_to_index_range() -> None:
 
 
 def test_hung_disk_does_not_cause_busy_loop() -> None:
-    lone = _alone()
-    lone.snapshots.held = True
+    standalone = _alone()
+    standalone.snapshots.held = True
     for value in "ab":
-        _set(lone, value)
-        lone.wait(2 * history_files.CHUNK_SECONDS)
-    assert lone.driver.archive.due > lone.now
-    lone.snapshots.held = False
-    lone.wait(2 * history_files.CHUNK_SECONDS)
-    assert [value for _, value, _ in _recorded_puts(lone)] == [b"a", b"b"]
+        _set(standalone, value)
+        standalone.wait(2 * history_files.CHUNK_SECONDS)
+    assert standalone.driver.archive.due > standalone.now
+    standalone.snapshots.held = False
+    standalone.wait(2 * history_files.CHUNK_SECONDS)
+    assert [value for _, value, _ in _recorded_puts(standalone)] == [b"a", b"b"]

@@ -20,16 +20,16 @@ from tests.harness.raft.transactions import member_put, transaction
 
 async def test_backfill_is_rejected_on_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = transaction(State(), 1, writes=(member_put(1, voter=True),))
-    log, told = RaftNode.create(tmp_path, cluster="c", initial=first), [Chunk(0, 1, 0.0)]
+    log, reported = RaftNode.create(tmp_path, cluster="c", initial=first), [Chunk(0, 1, 0.0)]
     async with trio.open_nursery() as nursery:
         await nursery.start(log.run)
         monkeypatch.setattr(Directory, "free", 8 << 20)
         with pytest.raises(OSError, match="not enough free disk space"):
-            await log.history.insert(told)
-        assert told[0] not in await log.history.page(0)
+            await log.history.insert(reported)
+        assert reported[0] not in await log.history.page(0)
         monkeypatch.setattr(Directory, "free", 1 << 30)
-        await log.history.insert(told)
-        assert told[0] in await log.history.page(0)
+        await log.history.insert(reported)
+        assert reported[0] in await log.history.page(0)
         nursery.cancel_scope.cancel()
 
 

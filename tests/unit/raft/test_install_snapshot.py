@@ -33,10 +33,10 @@ def _put(name: str) -> Transaction:
 
 
 def _follower() -> ScriptedMember:
-    lone = ScriptedMember()
-    lone.append(2, 2, [entry(3, 3)], term=3, commit_index=3)
-    assert lone.driver.state.index == 3
-    return lone
+    standalone = ScriptedMember()
+    standalone.append(2, 2, [entry(3, 3)], term=3, commit_index=3)
+    assert standalone.driver.state.index == 3
+    return standalone
 
 
 def _send(lone: ScriptedMember, data: bytes, *, offset: int = 0, size: int | None = None, index: int = 50) -> None:
@@ -45,93 +45,93 @@ def _send(lone: ScriptedMember, data: bytes, *, offset: int = 0, size: int | Non
 
 
 def test_snapshot_is_installed_and_acknowledged() -> None:
-    lone, state = _follower(), _state()
-    _send(lone, _file(state))
-    assert lone.driver.state.digest() == state.digest()
-    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 51
-    assert Reset(50) in lone.driver.applied_changes
-    assert lone.driver.recent.since(3) is None
-    lone.append(2, 50, [entry(51, 3)], term=3, commit_index=51)
-    assert lone.driver.state.index == 51
-    lone.lose_power()
-    assert (lone.driver.state.index, lone.driver.journal.last) == (51, 51)
+    standalone, state = _follower(), _state()
+    _send(standalone, _file(state))
+    assert standalone.driver.state.digest() == state.digest()
+    assert standalone.sent("next_node_idx")[-1]["next_node_idx"] == 51
+    assert Reset(50) in standalone.driver.applied_changes
+    assert standalone.driver.recent.since(3) is None
+    standalone.append(2, 50, [entry(51, 3)], term=3, commit_index=51)
+    assert standalone.driver.state.index == 51
+    standalone.lose_power()
+    assert (standalone.driver.state.index, standalone.driver.journal.last) == (51, 51)
 
 
 def test_snapshot_is_accepted_after_missed_heartbeats() -> None:
     """On a slow link, a chunk takes longer than the follower's election timeout."""
-    lone, state = _follower(), _state()
-    lone.wait(2)
-    _send(lone, _file(state))
-    assert lone.driver.state.index == 50
-    assert lone.sent("next_node_idx", to=2)[-1]["next_node_idx"] == 51
+    standalone, state = _follower(), _state()
+    standalone.wait(2)
+    _send(standalone, _file(state))
+    assert standalone.driver.state.index == 50
+    assert standalone.sent("next_node_idx", to=2)[-1]["next_node_idx"] == 51
 
 
 def test_out_of_order_and_duplicate_chunks_are_ignored() -> None:
-    lone = _follower()
+    standalone = _follower()
     data = _file(_state(*(_put(str(number)) for number in range(100))))
     third = len(data) // 3
-    _send(lone, data[:third], size=len(data))
-    assert lone.sent("snapshot_ok")[-1] == {"type": "snapshot_ok", "index": 50, "offset": third}
-    _send(lone, data[2 * third :], offset=2 * third, size=len(data))
-    _send(lone, data[third : 2 * third], offset=third, size=len(data))
-    _send(lone, data[third : 2 * third], offset=third, size=len(data))
-    assert lone.driver.state.index == 3
-    _send(lone, data[2 * third :], offset=2 * third, size=len(data))
-    assert lone.driver.state.index == 50
+    _send(standalone, data[:third], size=len(data))
+    assert standalone.sent("snapshot_ok")[-1] == {"type": "snapshot_ok", "index": 50, "offset": third}
+    _send(standalone, data[2 * third :], offset=2 * third, size=len(data))
+    _send(standalone, data[third : 2 * third], offset=third, size=len(data))
+    _send(standalone, data[third : 2 * third], offset=third, size=len(data))
+    assert standalone.driver.state.index == 3
+    _send(standalone, data[2 * third :], offset=2 * third, size=len(data))
+    assert standalone.driver.state.index == 50
 
 
 def test_older_snapshot_is_ignored() -> None:
-    lone = _follower()
-    lone.append(2, 3, [entry(index, 3) for index in range(4, 61)], term=3, commit_index=60)
-    digest = lone.driver.state.digest()
-    _send(lone, _file(_state()))
-    assert lone.driver.state.digest() == digest
-    assert lone.driver.journal.last == 60
-    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 61
+    standalone = _follower()
+    standalone.append(2, 3, [entry(index, 3) for index in range(4, 61)], term=3, commit_index=60)
+    digest = standalone.driver.state.digest()
+    _send(standalone, _file(_state()))
+    assert standalone.driver.state.digest() == digest
+    assert standalone.driver.journal.last == 60
+    assert standalone.sent("next_node_idx")[-1]["next_node_idx"] == 61
 
 
 def test_corrupt_snapshot_is_rejected_and_retry_succeeds() -> None:
-    lone = _follower()
+    standalone = _follower()
     data = bytearray(_file(_state()))
     data[len(data) // 2] ^= 1
-    _send(lone, bytes(data))
-    assert lone.driver.state.index == 3
-    assert isinstance(lone.driver.receiver.failure, CorruptionError)
-    assert snapshot_file.newest(lone.disk) is None
-    _send(lone, _file(_state()))
-    assert lone.driver.state.index == 50
+    _send(standalone, bytes(data))
+    assert standalone.driver.state.index == 3
+    assert isinstance(standalone.driver.receiver.failure, CorruptionError)
+    assert snapshot_file.newest(standalone.disk) is None
+    _send(standalone, _file(_state()))
+    assert standalone.driver.state.index == 50
 
 
 def test_snapshot_of_another_cluster_is_rejected() -> None:
-    lone = _follower()
+    standalone = _follower()
     foreign = msgspec.structs.replace(HEAD, identity=Identity("other", 1, 2))
-    _send(lone, _file(_state(), foreign))
-    assert lone.driver.state.index == 3
+    _send(standalone, _file(_state(), foreign))
+    assert standalone.driver.state.index == 3
 
 
 def test_pending_proposal_gets_result_from_snapshot() -> None:
-    lone = _follower()
+    standalone = _follower()
     change = _put("mine")
-    lone.propose(change=change)
-    assert not lone.results
-    _send(lone, _file(_state(change)))
-    assert lone.results == [Committed(50)]
+    standalone.propose(change=change)
+    assert not standalone.results
+    _send(standalone, _file(_state(change)))
+    assert standalone.results == [Committed(50)]
 
 
 def test_pending_proposal_older_than_snapshot_results_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may have been applied, so a retry under a new ID could apply it twice."""
     monkeypatch.setattr("lxdnode.raft.fsm.state.RESULTS_KEPT", 20)
-    lone = _follower()
-    lone.propose()
-    _send(lone, _file(_state()))
-    assert lone.results == [Forgotten()]
+    standalone = _follower()
+    standalone.propose()
+    _send(standalone, _file(_state()))
+    assert standalone.results == [Forgotten()]
 
 
 def test_snapshot_updates_configuration() -> None:
-    lone = _follower()
-    _send(lone, _file(_state(), msgspec.structs.replace(HEAD, members=Members((1, 2, 4), (5,)))))
-    assert lone.driver.journal.members == Members((1, 2, 4), (5,))
-    assert {node.id for node in lone.driver.core.otherNodes} == {2, 4}
+    standalone = _follower()
+    _send(standalone, _file(_state(), msgspec.structs.replace(HEAD, members=Members((1, 2, 4), (5,)))))
+    assert standalone.driver.journal.members == Members((1, 2, 4), (5,))
+    assert {node.id for node in standalone.driver.core.otherNodes} == {2, 4}
 
 
 def _behind(lone: ScriptedMember) -> None:
@@ -155,54 +155,54 @@ def _node(lone: ScriptedMember, member: int) -> object:
 
 
 def test_unacknowledged_chunk_is_resent() -> None:
-    lone = ScriptedMember(limits=Limits(snapshot_entries=20, trail_entries=5))
-    _behind(lone)
-    assert len(lone.sent("snapshot", to=3)) == 1
+    standalone = ScriptedMember(limits=Limits(snapshot_entries=20, trail_entries=5))
+    _behind(standalone)
+    assert len(standalone.sent("snapshot", to=3)) == 1
     for _ in range(10):
-        lone.acknowledge(2, lone.driver.journal.last)
-        lone.wait(install_snapshot.RESEND_TIMEOUT / 8)
-    assert len(lone.sent("snapshot", to=3)) == 2
-    last = lone.sent("snapshot", to=3)[-1]
+        standalone.acknowledge(2, standalone.driver.journal.last)
+        standalone.wait(install_snapshot.RESEND_TIMEOUT / 8)
+    assert len(standalone.sent("snapshot", to=3)) == 2
+    last = standalone.sent("snapshot", to=3)[-1]
     head, _ = snapshot_file.decode(last["data"], "sent")
-    lone.acknowledge(3, head.index)
-    lone.wait(0.2)
-    sent = [index for message in lone.sent("append_entries", to=3) for _, index, _ in message.get("entries", ())]
+    standalone.acknowledge(3, head.index)
+    standalone.wait(0.2)
+    sent = [index for message in standalone.sent("append_entries", to=3) for _, index, _ in message.get("entries", ())]
     assert sent[0] == head.index + 1
 
 
 def test_member_still_behind_after_snapshot_gets_newer_one() -> None:
-    lone = ScriptedMember(limits=Limits(snapshot_entries=20, trail_entries=5, awaited_bytes=0))
-    _behind(lone)
-    [first] = lone.sent("snapshot", to=3)
+    standalone = ScriptedMember(limits=Limits(snapshot_entries=20, trail_entries=5, awaited_bytes=0))
+    _behind(standalone)
+    [first] = standalone.sent("snapshot", to=3)
     for number in range(40):
-        lone.propose(encode(_put(str(number))))
-        lone.acknowledge(2, lone.driver.journal.last)
-    assert lone.driver.journal.base > first["index"] + 1
-    lone.acknowledge(3, first["index"])
-    lone.wait(0.2)
-    assert [message["index"] > first["index"] for message in lone.sent("snapshot", to=3)] == [False, True]
+        standalone.propose(encode(_put(str(number))))
+        standalone.acknowledge(2, standalone.driver.journal.last)
+    assert standalone.driver.journal.base > first["index"] + 1
+    standalone.acknowledge(3, first["index"])
+    standalone.wait(0.2)
+    assert [message["index"] > first["index"] for message in standalone.sent("snapshot", to=3)] == [False, True]
 
 
 def _keeps_a_snapshot_whose_name_was_not_synced(off: tuple[str, ...] = ()) -> bool:
     """Return whether a snapshot survives a power loss after a kill between its rename and the directory sync."""
-    lone, data = ScriptedMember(off=off), _file(_state())
-    lone.snapshots.held = True
-    _send(lone, data)
-    lone.snapshots.held = False
-    lone.disk.crash_countdown = 3  # Remove, append and sync; the rename comes next.
-    lone.step()
-    assert isinstance(lone.driver.receiver.failure, Stopped)
-    lone.disk.crash_countdown = None
-    lone.start()
-    assert lone.driver.state.index == 50
-    lone.append(2, 50, [], term=3)
-    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 51
-    lone.disk.cut_power()
+    standalone, data = ScriptedMember(off=off), _file(_state())
+    standalone.snapshots.held = True
+    _send(standalone, data)
+    standalone.snapshots.held = False
+    standalone.disk.crash_countdown = 3  # Remove, append and sync; the rename comes next.
+    standalone.step()
+    assert isinstance(standalone.driver.receiver.failure, Stopped)
+    standalone.disk.crash_countdown = None
+    standalone.start()
+    assert standalone.driver.state.index == 50
+    standalone.append(2, 50, [], term=3)
+    assert standalone.sent("next_node_idx")[-1]["next_node_idx"] == 51
+    standalone.disk.cut_power()
     try:
-        lone.start()
+        standalone.start()
     except CorruptionError:
         return False
-    return lone.driver.state.index == 50
+    return standalone.driver.state.index == 50
 
 
 def test_snapshot_name_found_at_startup_is_synced_before_use() -> None:

@@ -11,24 +11,24 @@ from tests.harness.raft.transactions import increment_counter, member_put, trans
 
 @pytest.mark.parametrize(("voters", "learners"), [((1, 2, 3), ()), ((2, 3, 4), (1,))])
 def test_silent_leader_is_forgotten(voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
-    lone = ScriptedMember(voters=voters, learners=learners)
-    lone.append(2, 2, term=3)
-    assert lone.driver.core.leader == 2
-    lone.wait(2)
-    assert lone.driver.core.leader is None
-    lone.append(2, 2, term=3)
-    assert lone.driver.core.leader == 2
+    standalone = ScriptedMember(voters=voters, learners=learners)
+    standalone.append(2, 2, term=3)
+    assert standalone.driver.core.leader == 2
+    standalone.wait(2)
+    assert standalone.driver.core.leader is None
+    standalone.append(2, 2, term=3)
+    assert standalone.driver.core.leader == 2
 
 
 def test_learner_detects_that_leader_lost_quorum() -> None:
     """The former leader is still connected, but forwarding requests to it would be pointless."""
-    lone = ScriptedMember(voters=(2, 3, 4), learners=(1,))
-    lone.append(2, 2, term=3)
+    standalone = ScriptedMember(voters=(2, 3, 4), learners=(1,))
+    standalone.append(2, 2, term=3)
     for member in (3, 4):
-        lone.driver.set_connected(member, up=False)
-    assert lone.driver.unreachable_voters == ()
-    lone.wait(2)
-    assert lone.driver.unreachable_voters == (3, 4)
+        standalone.driver.set_connected(member, up=False)
+    assert standalone.driver.unreachable_voters == ()
+    standalone.wait(2)
+    assert standalone.driver.unreachable_voters == (3, 4)
 
 
 @pytest.mark.parametrize("place", range(4))
@@ -121,27 +121,27 @@ def test_slow_voter_does_not_cause_endless_split_votes(seed: int, monkeypatch: p
 
 def test_demoted_member_leads_until_last_voter_has_demotion() -> None:
     """The remaining voter lost the entry in a power cut, so a member that has the entry cannot vote for it."""
-    lone = _demoted((2,))
-    assert lone.sent("prevote", to=2)
-    lone.receive(2, "prevote_ok", asked=lone.driver.core.term)
-    lone.receive(2, "response_vote")
-    assert lone.driver.core.is_leader
-    lone.acknowledge(2, lone.driver.journal.last)
-    lone.wait(0.1)
-    assert lone.sent("timeout_now", to=2)
+    standalone = _demoted((2,))
+    assert standalone.sent("prevote", to=2)
+    standalone.receive(2, "prevote_ok", asked=standalone.driver.core.term)
+    standalone.receive(2, "response_vote")
+    assert standalone.driver.core.is_leader
+    standalone.acknowledge(2, standalone.driver.journal.last)
+    standalone.wait(0.1)
+    assert standalone.sent("timeout_now", to=2)
 
 
 def test_barrier_request_from_old_connection_is_not_answered() -> None:
     """Regression (seed 9830): the request was still unread when the link dropped, because the leader was paused."""
-    lone = ScriptedMember()
-    lone.lead()
-    lone.driver.inbox.append((2, {"type": "barrier", "term": lone.driver.core.term, "token": 7}))
-    lone.driver.set_connected(2, up=False)
-    lone.driver.set_connected(2, up=True)
-    lone.settle()
+    standalone = ScriptedMember()
+    standalone.lead()
+    standalone.driver.inbox.append((2, {"type": "barrier", "term": standalone.driver.core.term, "token": 7}))
+    standalone.driver.set_connected(2, up=False)
+    standalone.driver.set_connected(2, up=True)
+    standalone.settle()
     for member in (2, 3):
-        lone.acknowledge(member, lone.driver.journal.last, round=lone.driver.core.round)
-    assert lone.sent("barrier_ok", to=2) == []
+        standalone.acknowledge(member, standalone.driver.journal.last, round=standalone.driver.core.round)
+    assert standalone.sent("barrier_ok", to=2) == []
 
 
 def test_election_succeeds_when_only_demoted_voter_has_demotion() -> None:
@@ -163,46 +163,46 @@ def test_election_succeeds_when_only_demoted_voter_has_demotion() -> None:
 
 def _demoted(voters: tuple[int, ...]) -> ScriptedMember:
     """Return member 1 after it received the entry that leaves only `voters` voting, and nothing since."""
-    lone = ScriptedMember(voters=(1, *voters))
-    change = transaction(lone.driver.state, 2, writes=(member_put(1, voter=False),))
-    lone.append(2, 2, [(pack([encode(change)], SCHEMA_VERSION, Members(voters, (1,))), 3, 3)], term=3)
-    lone.wait(2)
-    return lone
+    standalone = ScriptedMember(voters=(1, *voters))
+    change = transaction(standalone.driver.state, 2, writes=(member_put(1, voter=False),))
+    standalone.append(2, 2, [(pack([encode(change)], SCHEMA_VERSION, Members(voters, (1,))), 3, 3)], term=3)
+    standalone.wait(2)
+    return standalone
 
 
 def test_demoted_candidate_needs_majority_of_remaining_voters() -> None:
     assert not _demoted((2, 3)).sent("prevote")  # pysyncobj would accept one of the two votes.
-    lone = _demoted((2, 3, 4))
+    standalone = _demoted((2, 3, 4))
     for member in (2, 3):
-        assert not lone.sent("request_vote")
-        lone.receive(member, "prevote_ok", asked=lone.driver.core.term)
+        assert not standalone.sent("request_vote")
+        standalone.receive(member, "prevote_ok", asked=standalone.driver.core.term)
     for member in (2, 3):
-        assert not lone.driver.core.is_leader
-        lone.receive(member, "response_vote")
+        assert not standalone.driver.core.is_leader
+        standalone.receive(member, "response_vote")
     for member in (2, 3):
-        assert not lone.driver.core.has_committed_in_term
-        lone.acknowledge(member, lone.driver.journal.last)
-    assert lone.driver.core.has_committed_in_term
+        assert not standalone.driver.core.has_committed_in_term
+        standalone.acknowledge(member, standalone.driver.journal.last)
+    assert standalone.driver.core.has_committed_in_term
 
 
 def test_prevote_arriving_after_leader_contact_is_ignored() -> None:
-    lone = ScriptedMember()
-    lone.append(2, lone.driver.journal.last, term=5)
-    while not lone.sent("prevote"):
-        lone.step(0.05)
-    lone.append(2, lone.driver.journal.last)
-    lone.receive(3, "prevote_ok", asked=5)
-    assert lone.driver.core.term == 5
+    standalone = ScriptedMember()
+    standalone.append(2, standalone.driver.journal.last, term=5)
+    while not standalone.sent("prevote"):
+        standalone.step(0.05)
+    standalone.append(2, standalone.driver.journal.last)
+    standalone.receive(3, "prevote_ok", asked=5)
+    assert standalone.driver.core.term == 5
 
 
 def test_prevotes_are_discarded_on_leader_contact() -> None:
     """Regression: at its next timeout the member skipped the pre-vote and deposed a healthy leader."""
-    lone = ScriptedMember()
-    lone.append(2, lone.driver.journal.last, term=5)
-    while not lone.sent("prevote"):
-        lone.step(0.05)
-    lone.driver.inbox.append((3, {"type": "prevote_ok", "term": 5, "asked": 5}))
-    lone.append(2, lone.driver.journal.last)
-    assert lone.driver.core.term == 5
-    lone.wait(5)
-    assert not lone.sent("request_vote")
+    standalone = ScriptedMember()
+    standalone.append(2, standalone.driver.journal.last, term=5)
+    while not standalone.sent("prevote"):
+        standalone.step(0.05)
+    standalone.driver.inbox.append((3, {"type": "prevote_ok", "term": 5, "asked": 5}))
+    standalone.append(2, standalone.driver.journal.last)
+    assert standalone.driver.core.term == 5
+    standalone.wait(5)
+    assert not standalone.sent("request_vote")

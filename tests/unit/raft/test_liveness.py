@@ -8,11 +8,11 @@ from tests.harness.raft.transactions import member_put
 
 def test_new_member_starts_with_zero_heartbeat_age() -> None:
     """The leader aborts a join after a minute of silence, which must not be counted from its own startup."""
-    lone = ScriptedMember(voters=(1,))
-    lone.wait(100)
-    lone.propose(change=change(None, member_put(2, voter=False, phase="joining")))
-    driver = lone.driver
-    assert driver.liveness.ages(driver.journal.members.all, lone.now, 1)[2] < 1
+    standalone = ScriptedMember(voters=(1,))
+    standalone.wait(100)
+    standalone.propose(change=change(None, member_put(2, voter=False, phase="joining")))
+    driver = standalone.driver
+    assert driver.liveness.ages(driver.journal.members.all, standalone.now, 1)[2] < 1
 
 
 def test_last_reported_ages_are_used_without_leader() -> None:

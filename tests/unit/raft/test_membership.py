@@ -93,35 +93,35 @@ def _vote(lone: ScriptedMember, *puts: Put) -> list[object]:
 
 
 def test_unsafe_changes_are_rejected() -> None:
-    lone = ScriptedMember(voters=(1, 2, 3), learners=(4, 5))
-    lone.lead()
-    two = _vote(lone, member_put(4, voter=True), member_put(5, voter=True))
-    own = _vote(lone, member_put(1, voter=False))
-    removed = _vote(lone, member_put(2, voter=False, phase="removed"))
+    standalone = ScriptedMember(voters=(1, 2, 3), learners=(4, 5))
+    standalone.lead()
+    two = _vote(standalone, member_put(4, voter=True), member_put(5, voter=True))
+    own = _vote(standalone, member_put(1, voter=False))
+    removed = _vote(standalone, member_put(2, voter=False, phase="removed"))
     assert all(isinstance(result, Refused) for [result] in (two, own, removed))
-    assert lone.driver.journal.members == Members((1, 2, 3), (4, 5))
+    assert standalone.driver.journal.members == Members((1, 2, 3), (4, 5))
 
 
 def test_late_rejection_from_former_leader_is_ignored() -> None:
-    lone = ScriptedMember()
-    lone.append(2, lone.driver.journal.last, term=2)
-    identity = lone.propose().transaction.id
-    lone.append(3, lone.driver.journal.last, term=3)
-    assert lone.sent("propose", 2) == lone.sent("propose", 3) != []
-    lone.receive(2, "refused", id=identity, reason="late")
-    lone.receive(3, "refused", id=identity, reason="in time")
-    assert lone.results == [Refused("in time")]
+    standalone = ScriptedMember()
+    standalone.append(2, standalone.driver.journal.last, term=2)
+    identity = standalone.propose().transaction.id
+    standalone.append(3, standalone.driver.journal.last, term=3)
+    assert standalone.sent("propose", 2) == standalone.sent("propose", 3) != []
+    standalone.receive(2, "refused", id=identity, reason="late")
+    standalone.receive(3, "refused", id=identity, reason="in time")
+    assert standalone.results == [Refused("in time")]
 
 
 def test_configuration_applies_on_append_and_reverts_on_truncation() -> None:
-    lone = ScriptedMember(voters=(1, 2, 3), learners=(4,))
-    lone.lead()
-    _vote(lone, member_put(4, voter=True))
-    assert len(lone.driver.core.otherNodes) == 3
-    last = lone.driver.journal.last
-    lone.append(2, last - 1, [entry(last, 9)], term=9)
-    assert lone.driver.journal.members.voters == (1, 2, 3)
-    assert len(lone.driver.core.otherNodes) == 2
+    standalone = ScriptedMember(voters=(1, 2, 3), learners=(4,))
+    standalone.lead()
+    _vote(standalone, member_put(4, voter=True))
+    assert len(standalone.driver.core.otherNodes) == 3
+    last = standalone.driver.journal.last
+    standalone.append(2, last - 1, [entry(last, 9)], term=9)
+    assert standalone.driver.journal.members.voters == (1, 2, 3)
+    assert len(standalone.driver.core.otherNodes) == 2
 
 
 def _plan_votes(world: Simulation, max_voters: int = 3) -> None:
@@ -347,11 +347,11 @@ def test_voter_with_full_disk_is_replaced() -> None:
 
 def test_new_leader_learns_quickly_which_spares_keep_up() -> None:
     """A leader that saw no usable spares would demote voters."""
-    lone = ScriptedMember(learners=(4,))
-    lone.elect()
-    assert not lone.driver.core.is_caught_up(4)
-    lone.acknowledge_all()
-    assert lone.driver.core.is_caught_up(4)
+    standalone = ScriptedMember(learners=(4,))
+    standalone.elect()
+    assert not standalone.driver.core.is_caught_up(4)
+    standalone.acknowledge_all()
+    assert standalone.driver.core.is_caught_up(4)
 
 
 def test_returning_voter_elects_member_that_joined_meanwhile() -> None:

@@ -313,8 +313,8 @@ async def test_outdated_member_rejects_writes_and_reads_stale(
 )
 async def test_peer_with_wrong_identity_is_rejected(cluster: Cluster, other: Identity) -> None:
     log = await _single(cluster)
-    stranger = RaftNode.join(cluster.directory / "x", cluster=other.cluster, member=other.member, epoch=other.epoch)
-    await cluster.add(stranger)
+    outsider = RaftNode.join(cluster.directory / "x", cluster=other.cluster, member=other.member, epoch=other.epoch)
+    await cluster.add(outsider)
     ours, theirs = trio.testing.memory_stream_pair()
     refused: list[str] = []
 
@@ -326,7 +326,7 @@ async def test_peer_with_wrong_identity_is_rejected(cluster: Cluster, other: Ide
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve, log, ours, 2)
-        nursery.start_soon(serve, stranger, theirs, 1)
+        nursery.start_soon(serve, outsider, theirs, 1)
     assert "HandshakeRejected" in refused
     assert not log.status().connected
 

@@ -27,8 +27,8 @@ def test_pysyncobj_source_matches_reviewed_version() -> None:
 
 
 def test_private_names_exist_and_are_used_only_in_adapter() -> None:
-    folder = Path(pysyncobj_adapter.__file__).parent
-    users = {path.name for path in folder.glob("*.py") if "_SyncObj__" in path.read_text()}
+    directory = Path(pysyncobj_adapter.__file__).parent
+    users = {path.name for path in directory.glob("*.py") if "_SyncObj__" in path.read_text()}
     assert users == {"pysyncobj_adapter.py"}
     names = set(re.findall(r"_SyncObj__(\w+)", Path(pysyncobj_adapter.__file__).read_text())) - {"raft"}
     source = SOURCE.read_text()
@@ -68,26 +68,26 @@ def test_pickle_is_disabled() -> None:
 
 
 def test_clock_is_frozen_during_step() -> None:
-    lone = ScriptedMember()
-    lone.step(1.0)
-    assert syncobj.monotonicTime() == lone.now
+    standalone = ScriptedMember()
+    standalone.step(1.0)
+    assert syncobj.monotonicTime() == standalone.now
 
 
 def test_failed_apply_stops_member_without_skipping_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    lone = ScriptedMember(voters=(1,))
-    applied = lone.driver.core.applied
+    standalone = ScriptedMember(voters=(1,))
+    applied = standalone.driver.core.applied
 
     def fail(index: int, command: bytes) -> NoReturn:
         raise MemoryError
 
     with monkeypatch.context() as patch:
-        patch.setattr(lone.driver.core, "_apply_entry", fail)
+        patch.setattr(standalone.driver.core, "_apply_entry", fail)
         with pytest.raises(MemoryError):
-            lone.propose()
-    assert lone.driver.core.applied == applied
-    lone.lose_power()
-    lone.wait(0.1)
-    assert lone.driver.state.get("t", "", "n") is not None
+            standalone.propose()
+    assert standalone.driver.core.applied == applied
+    standalone.lose_power()
+    standalone.wait(0.1)
+    assert standalone.driver.state.get("t", "", "n") is not None
 
 
 def test_large_entries_are_replicated_intact() -> None:

@@ -69,9 +69,9 @@ async def test_new_epoch_keeps_data_and_accepts_writes(tmp_path: Path) -> None:
         assert log.state.get("things", "", "d7") is not None
         assert log.state.get("things", "", "renewed") is not None
         assert await log.history.gaps() == []
-        told = [one.change() for chunk in await log.history.page(1) for one in chunk.entries]
-        assert told[-1].keys == (("things", "", "renewed"),)
-        assert [change.index for change in told] == [2, *range(4, contents.state.index + 2)]  # 3 is the election.
+        reported = [one.change() for chunk in await log.history.page(1) for one in chunk.entries]
+        assert reported[-1].keys == (("things", "", "renewed"),)
+        assert [change.index for change in reported] == [2, *range(4, contents.state.index + 2)]  # 3 is the election.
         await log.commit(put(log.state, "later", b"1"))
         assert log.position() > contents.position
         nursery.cancel_scope.cancel()
@@ -111,10 +111,10 @@ async def test_unreadable_history_does_not_stop_recovery(tmp_path: Path, nursery
         before.cancel_scope.cancel()
     (tmp_path / "raft" / f"history-{after:016d}-0").symlink_to("/proc/self/mem")  # Reading its first byte gives EIO.
     log = await _is_renewed(tmp_path, nursery)
-    told = await log.history.read(
+    reported = await log.history.read(
         lambda disk: [chunk for page in history_files.read_oldest_first(disk, 0) for chunk in page]
     )
-    assert [one.index for chunk in told for one in chunk.entries] == [2, 4, 5, 6, 8]
+    assert [one.index for chunk in reported for one in chunk.entries] == [2, 4, 5, 6, 8]
 
 
 async def _leave_history(tmp_path: Path, changes: int) -> None:

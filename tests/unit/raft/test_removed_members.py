@@ -21,7 +21,7 @@ def _a_removal_that_is_taken_back(off: Collection[str] = ()) -> None:
     """The leader appends a removal and is partitioned before any other voter has it."""
     world = Simulation(seed=1, off=off)
     world.bootstrap(4, voters=3)
-    assert world.run(5, lambda: (found := world.leader()) is not None and found.running.core.has_committed_in_term)
+    assert world.run(5, lambda: (result := world.leader()) is not None and result.running.core.has_committed_in_term)
     leader = world.leader()
     assert leader is not None
     removal = transaction(leader.running.state, 1, writes=(member_put(4, voter=False, phase="removed"),))
@@ -39,40 +39,44 @@ def _a_removal_that_is_taken_back(off: Collection[str] = ()) -> None:
 def test_member_is_notified_of_removal_only_after_commit() -> None:
     _a_removal_that_is_taken_back()
     with pytest.raises(AssertionError, match="is one still"):
-        _a_removal_that_is_taken_back(off=("removals_are_committed",))
+        _a_removal_that_is_taken_back(off=("commit_removal_first",))
 
 
 def test_messages_from_removed_member_are_ignored() -> None:
     """Its connections may still be open, and it could try to add a trusted certificate."""
-    lone = ScriptedMember((1, 2, 3), learners=(4,))
-    lone.lead()
-    key = encode(transaction(lone.driver.state, 4, writes=(Put("certificates", "", "thief", b"x"),)))
-    lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(4, voter=False, phase="removed"),)))
-    lone.acknowledge_all()
-    before = lone.driver.journal.last
-    lone.receive(4, "propose", transactions=[key])
-    assert lone.driver.journal.last == before
-    term = lone.driver.core.term
-    lone.append(4, before, [entry(before + 1, term + 1, decode(key))], term=term + 1, commit_index=before + 1)
-    assert (lone.driver.journal.last, lone.driver.core.term) == (before, term)
-    assert lone.driver.state.get("certificates", "", "thief") is None
-    told = len(lone.sent("removed", to=4))
-    assert told >= 2
-    lone.driver.inbox.extend([(4, {"type": "ping"})] * 1000)
-    lone.step()
-    assert len(lone.sent("removed", to=4)) == told + 1
+    standalone = ScriptedMember((1, 2, 3), learners=(4,))
+    standalone.lead()
+    key = encode(transaction(standalone.driver.state, 4, writes=(Put("certificates", "", "thief", b"x"),)))
+    standalone.propose(
+        change=transaction(standalone.driver.state, 1, writes=(member_put(4, voter=False, phase="removed"),))
+    )
+    standalone.acknowledge_all()
+    before = standalone.driver.journal.last
+    standalone.receive(4, "propose", transactions=[key])
+    assert standalone.driver.journal.last == before
+    term = standalone.driver.core.term
+    standalone.append(4, before, [entry(before + 1, term + 1, decode(key))], term=term + 1, commit_index=before + 1)
+    assert (standalone.driver.journal.last, standalone.driver.core.term) == (before, term)
+    assert standalone.driver.state.get("certificates", "", "thief") is None
+    reported = len(standalone.sent("removed", to=4))
+    assert reported >= 2
+    standalone.driver.inbox.extend([(4, {"type": "ping"})] * 1000)
+    standalone.step()
+    assert len(standalone.sent("removed", to=4)) == reported + 1
 
 
 def test_proposal_from_member_being_removed_is_dropped() -> None:
     """The proposal would follow the removal and could undo it."""
-    lone = ScriptedMember((1, 2, 3), learners=(4,))
-    lone.lead()
-    back = encode(transaction(lone.driver.state, 4, writes=(member_put(4, voter=False),)))
-    lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(4, voter=False, phase="removed"),)))
-    lone.receive(4, "propose", transactions=[back])
+    standalone = ScriptedMember((1, 2, 3), learners=(4,))
+    standalone.lead()
+    back = encode(transaction(standalone.driver.state, 4, writes=(member_put(4, voter=False),)))
+    standalone.propose(
+        change=transaction(standalone.driver.state, 1, writes=(member_put(4, voter=False, phase="removed"),))
+    )
+    standalone.receive(4, "propose", transactions=[back])
     for _ in range(2):
-        lone.acknowledge_all()
-    assert 4 not in lone.driver.journal.members
+        standalone.acknowledge_all()
+    assert 4 not in standalone.driver.journal.members
 
 
 def _meet_a_removed_member(voters: int, off: Collection[str] = ()) -> tuple[Simulation, int, int]:
@@ -80,7 +84,7 @@ def _meet_a_removed_member(voters: int, off: Collection[str] = ()) -> tuple[Simu
     world = Simulation(seed=1, off=off)
     world.slow_disk = 0.0
     world.bootstrap(5, voters)
-    assert world.run(5, lambda: (found := world.leader()) is not None and found.running.core.has_committed_in_term)
+    assert world.run(5, lambda: (result := world.leader()) is not None and result.running.core.has_committed_in_term)
     leader = world.leader()
     assert leader is not None
     away, gone = [number for number in range(1, voters + 1) if number != leader.number][:2]
@@ -119,7 +123,7 @@ def _come_back_to_a_removed_member(voters: int, off: Collection[str] = ()) -> No
 def test_returning_member_ignores_member_removed_meanwhile(voters: int) -> None:
     _come_back_to_a_removed_member(voters)
     with pytest.raises(InvariantViolation, match="applies another entry"):
-        _come_back_to_a_removed_member(voters, off=("starts_hear_the_others",))
+        _come_back_to_a_removed_member(voters, off=("startup_membership_check",))
 
 
 @pytest.mark.parametrize("kind", ["stale", "request_vote", "response_vote", "next_node_idx"])
@@ -147,41 +151,41 @@ def test_startup_grace_excludes_time_before_first_step(seconds: float) -> None:
 
 
 def test_member_reported_removed_is_ignored() -> None:
-    lone = ScriptedMember()
-    lone.receive(2, "gone", members=[3])
-    last, term = lone.driver.journal.last, lone.driver.core.term
-    change = transaction(lone.driver.state, 3, writes=(Put("certificates", "", "thief", b"x"),))
+    standalone = ScriptedMember()
+    standalone.receive(2, "gone", members=[3])
+    last, term = standalone.driver.journal.last, standalone.driver.core.term
+    change = transaction(standalone.driver.state, 3, writes=(Put("certificates", "", "thief", b"x"),))
     written = [entry(last + 1, term + 1, change)]
-    lone.append(3, last, written, term=term + 1, commit_index=last + 1)
-    assert (lone.driver.journal.last, lone.driver.core.term) == (last, term)
-    lone.receive(3, "gone", members=[2])  # One of the two is lying.
+    standalone.append(3, last, written, term=term + 1, commit_index=last + 1)
+    assert (standalone.driver.journal.last, standalone.driver.core.term) == (last, term)
+    standalone.receive(3, "gone", members=[2])  # One of the two is lying.
     for member in (2, 3):
-        lone.append(member, last, written, term=term + 1, commit_index=last + 1)
-    assert lone.driver.journal.last == last
+        standalone.append(member, last, written, term=term + 1, commit_index=last + 1)
+    assert standalone.driver.journal.last == last
 
 
 def test_accusation_by_removed_member_is_discarded() -> None:
-    lone = ScriptedMember((1, 2, 3), learners=(4,))
-    lone.receive(4, "gone", members=[2])
-    last, term = lone.driver.journal.last, lone.driver.core.term
-    removal = transaction(lone.driver.state, 3, writes=(member_put(4, voter=False, phase="removed"),))
+    standalone = ScriptedMember((1, 2, 3), learners=(4,))
+    standalone.receive(4, "gone", members=[2])
+    last, term = standalone.driver.journal.last, standalone.driver.core.term
+    removal = transaction(standalone.driver.state, 3, writes=(member_put(4, voter=False, phase="removed"),))
     packed = pack([encode(removal)], 1, Members((1, 2, 3)))
-    lone.append(3, last, [(packed, last + 1, term + 1)], term=term + 1, commit_index=last + 1)
-    lone.append(2, last + 1, term=term + 2)
-    assert lone.driver.core.leader == 2
+    standalone.append(3, last, [(packed, last + 1, term + 1)], term=term + 1, commit_index=last + 1)
+    standalone.append(2, last + 1, term=term + 2)
+    assert standalone.driver.core.leader == 2
 
 
 def _knows_of_a_removal(behind: int = 0) -> ScriptedMember:
     """Return a member whose log has the removal of member 4 after `behind` other entries."""
-    lone = ScriptedMember((1, 2, 3), learners=(4,))
-    last = lone.driver.journal.last
+    standalone = ScriptedMember((1, 2, 3), learners=(4,))
+    last = standalone.driver.journal.last
     index = last + behind + 1
-    removal = transaction(lone.driver.state, 2, writes=(member_put(4, voter=False, phase="removed"),))
+    removal = transaction(standalone.driver.state, 2, writes=(member_put(4, voter=False, phase="removed"),))
     packed = pack([encode(removal)], 1, Members((1, 2, 3)))
     others = [entry(one, 2) for one in range(last + 1, index)]
-    lone.append(2, last, [*others, (packed, index, 2)], term=2, commit_index=index)
-    lone.wait(0.5)
-    return lone
+    standalone.append(2, last, [*others, (packed, index, 2)], term=2, commit_index=index)
+    standalone.wait(0.5)
+    return standalone
 
 
 def _greeting(lone: ScriptedMember) -> list[tuple[int, ...]]:
@@ -192,9 +196,9 @@ def _greeting(lone: ScriptedMember) -> list[tuple[int, ...]]:
 
 
 def test_greeting_after_restart_includes_removal_at_end_of_long_log() -> None:
-    lone = _knows_of_a_removal(behind=3000)
-    lone.start()
-    assert _greeting(lone) == [(4,)]
+    standalone = _knows_of_a_removal(behind=3000)
+    standalone.start()
+    assert _greeting(standalone) == [(4,)]
 
 
 @pytest.mark.parametrize(
@@ -209,30 +213,30 @@ def test_greeting_after_restart_includes_removal_at_end_of_long_log() -> None:
     ids=["one-was-away-too", "joined-again", "by-a-removed-one", "each-accuses-the-other", "removed-again"],
 )
 def test_key_is_vouched_only_by_credible_members(second: Greeting, third: Greeting, wanted: int) -> None:
-    lone = ScriptedMember()
+    standalone = ScriptedMember()
     for member, (gone, keys) in {2: second, 3: third, 9: ([], {"key": 10})}.items():
-        lone.receive(member, "gone", members=gone, keys=keys)
-    assert lone.driver.removals.reported_key_owner("key") == wanted
+        standalone.receive(member, "gone", members=gone, keys=keys)
+    assert standalone.driver.removals.reported_key_owner("key") == wanted
 
 
 def test_vouching_is_ignored_during_startup_grace() -> None:
     """Otherwise a removed member could write under an invented member number."""
-    lone = ScriptedMember()
-    lone.driver.removals._elapsed = 0  # As after a restart.
-    lone.receive(2, "gone", members=[3], keys={"key": 99})
-    assert lone.driver.removals.reported_key_owner("key") == 0
-    lone.wait(WAIT_FOR_MAJORITY)
-    lone.receive(2, "ping")
-    assert lone.driver.removals.reported_key_owner("key") == 99
+    standalone = ScriptedMember()
+    standalone.driver.removals._elapsed = 0  # As after a restart.
+    standalone.receive(2, "gone", members=[3], keys={"key": 99})
+    assert standalone.driver.removals.reported_key_owner("key") == 0
+    standalone.wait(WAIT_FOR_MAJORITY)
+    standalone.receive(2, "ping")
+    assert standalone.driver.removals.reported_key_owner("key") == 99
 
 
 def test_member_keys_are_resent_after_join() -> None:
-    lone = ScriptedMember()
-    lone.lead()
+    standalone = ScriptedMember()
+    standalone.lead()
     joiner = Put(membership.TABLE, "", "4", msgspec.msgpack.encode({"phase": "joining", "fingerprint": "new"}))
-    lone.propose(change=transaction(lone.driver.state, 1, writes=(joiner,)))
-    lone.acknowledge_all()
-    assert lone.sent("gone", to=2)[-1]["keys"]["new"] == 4
+    standalone.propose(change=transaction(standalone.driver.state, 1, writes=(joiner,)))
+    standalone.acknowledge_all()
+    assert standalone.sent("gone", to=2)[-1]["keys"]["new"] == 4
 
 
 def test_learner_without_quorum_dials_other_learners() -> None:
@@ -243,8 +247,8 @@ def test_learner_without_quorum_dials_other_learners() -> None:
 
 def test_greeting_is_sent_while_term_cannot_be_persisted() -> None:
     """It is sent only once, and no other member may be able to vouch for a candidate's key to a returning member."""
-    lone = _knows_of_a_removal()
-    lone.disk.full = True
-    lone.receive(2, "stale", term=3)
-    assert lone.driver.disk_full and not lone.driver.journal.vote_is_durable
-    assert _greeting(lone) == [(4,)]
+    standalone = _knows_of_a_removal()
+    standalone.disk.full = True
+    standalone.receive(2, "stale", term=3)
+    assert standalone.driver.disk_full and not standalone.driver.journal.vote_is_durable
+    assert _greeting(standalone) == [(4,)]

@@ -75,40 +75,42 @@ def test_commit_is_lost_without_demotion() -> None:
 
 
 def test_recreated_log_does_not_vote_in_demotion_term() -> None:
-    lone = ScriptedMember(lost_term=4)
-    began = pack([], SCHEMA_VERSION, Members((2, 3, 4), (1,))), 2, 1
-    lone.append(2, 1, [began], term=4)
-    lone.wait(2)
-    lone.receive(3, "request_vote", term=4, last_log_index=9, last_log_term=4)
-    assert not lone.sent("response_vote")
-    lone.receive(3, "request_vote", term=5, last_log_index=9, last_log_term=4)
-    assert [message["term"] for message in lone.sent("response_vote", to=3)] == [5]
+    standalone = ScriptedMember(lost_term=4)
+    started = pack([], SCHEMA_VERSION, Members((2, 3, 4), (1,))), 2, 1
+    standalone.append(2, 1, [started], term=4)
+    standalone.wait(2)
+    standalone.receive(3, "request_vote", term=4, last_log_index=9, last_log_term=4)
+    assert not standalone.sent("response_vote")
+    standalone.receive(3, "request_vote", term=5, last_log_index=9, last_log_term=4)
+    assert [message["term"] for message in standalone.sent("response_vote", to=3)] == [5]
 
 
 def test_replayed_old_configuration_does_not_start_election() -> None:
     """The member's earliest entries list it as the only voter."""
-    lone = ScriptedMember(lost_term=4, copy_until=50)
-    began = pack([], SCHEMA_VERSION, Members((1,))), 2, 1
-    lone.append(2, 1, [began], term=4, commit_index=2)
-    assert lone.driver.journal.members == Members((1,), ())
-    lone.wait(5)
-    assert not lone.driver.core.is_leader
-    assert lone.driver.core.term == 4
+    standalone = ScriptedMember(lost_term=4, copy_until=50)
+    started = pack([], SCHEMA_VERSION, Members((1,))), 2, 1
+    standalone.append(2, 1, [started], term=4, commit_index=2)
+    assert standalone.driver.journal.members == Members((1,), ())
+    standalone.wait(5)
+    assert not standalone.driver.core.is_leader
+    assert standalone.driver.core.term == 4
 
 
 def _a_member_begins_anew(member: int, off: tuple[str, ...] = ()) -> None:
-    lone = ScriptedMember(learners=(4,), off=off)
-    lone.lead()
+    standalone = ScriptedMember(learners=(4,), off=off)
+    standalone.lead()
     for _ in range(5):
-        lone.propose()
-        lone.acknowledge_all()
-    last = lone.driver.journal.last
-    assert lone.driver.core.match_index(member) == last
-    lone.outbox.clear()
-    lone.acknowledge(member, 1, success=False, reset=True)
-    assert lone.driver.core.match_index(member) == 1
-    assert lone.driver.core.commit == last
-    sent = [entry[1] for message in lone.sent("append_entries", to=member) for entry in message.get("entries", ())]
+        standalone.propose()
+        standalone.acknowledge_all()
+    last = standalone.driver.journal.last
+    assert standalone.driver.core.match_index(member) == last
+    standalone.outbox.clear()
+    standalone.acknowledge(member, 1, success=False, reset=True)
+    assert standalone.driver.core.match_index(member) == 1
+    assert standalone.driver.core.commit == last
+    sent = [
+        entry[1] for message in standalone.sent("append_entries", to=member) for entry in message.get("entries", ())
+    ]
     assert sent == list(range(2, last + 1))
 
 

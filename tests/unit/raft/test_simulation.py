@@ -13,7 +13,7 @@ from tests.harness.raft.simulation import InvariantViolation, Simulation
 from tests.harness.raft.transactions import increment_counter
 
 QUICK, ALL = 6, 60
-NEEDED = ("keep_matching_entries", "reads_are_confirmed", "acks_are_durable")
+NEEDED = ("keep_matching_entries", "read_index_quorum", "fsync_before_ack")
 
 
 def _seeds(rule: str) -> range:
@@ -22,7 +22,7 @@ def _seeds(rule: str) -> range:
     Some rules matter in only one seed in a hundred, so their search starts at the last known hit. Any change to the
     messages changes which seeds hit.
     """
-    first = {"acks_are_durable": 87, "own_terms_commit": 200}.get(rule, 0)
+    first = {"fsync_before_ack": 87, "commit_current_term_only": 200}.get(rule, 0)
     return range(first, first + 300)
 
 
@@ -44,13 +44,13 @@ def test_simulation_detects_disabled_rule(rule: str) -> None:
     ("rule", "faults", "members"),
     [
         ("starts_renew", ("fail_syncs", "kill", "kill_all", "slow_disk"), None),
-        ("failed_syncs_end", ("fail_syncs", "kill_all"), None),
+        ("halt_on_fsync_failure", ("fail_syncs", "kill_all"), None),
         ("holes_are_torn", ("kill", "kill_all"), None),
         ("torn_ends_are_cut", ("fill", "kill"), None),
-        ("own_entries_are_durable", ("slow_disk", "kill_all", "partition"), None),
-        ("own_terms_commit", ("unseat",), 3),
-        ("who_lacks_the_log_answers", ("kill",), None),
-        ("reads_are_confirmed", ("cut_one_way",), None),
+        ("fsync_before_commit", ("slow_disk", "kill_all", "partition"), None),
+        ("commit_current_term_only", ("unseat",), 3),
+        ("reject_missing_prefix", ("kill",), None),
+        ("read_index_quorum", ("cut_one_way",), None),
     ],
 )
 def test_each_fault_class_exposes_its_disabled_rule(rule: str, faults: tuple[str, ...], members: int | None) -> None:
@@ -90,7 +90,7 @@ def _commit_on_a_slow_disk(off: tuple[str, ...] = ()) -> None:
 def test_leader_counts_itself_only_after_its_own_sync() -> None:
     _commit_on_a_slow_disk()
     with pytest.raises(InvariantViolation):
-        _commit_on_a_slow_disk(off=("own_entries_are_durable",))
+        _commit_on_a_slow_disk(off=("fsync_before_commit",))
 
 
 def _unseated_by_one_that_hears_nobody(off: tuple[str, ...] = ()) -> bool:

@@ -36,9 +36,9 @@ def _lagging_voter_returns(off: Collection[str] = ()) -> tuple[Simulation, Membe
 
 def _it_is_sent_while_the_leader_leads(off: Collection[str] = ()) -> None:
     world, leader, late = _lagging_voter_returns(off)
-    began, term = world.now, leader.running.core.term
+    started, term = world.now, leader.running.core.term
     assert world.run(30, lambda: bool(world.installed[late.number])), "the snapshot was never installed"
-    assert world.now - began > 2, "inconclusive: the transfer was faster than an election"
+    assert world.now - started > 2, "inconclusive: the transfer was faster than an election"
     assert (leader.running.core.is_leader, leader.running.core.term) == (True, term)
     world.commit(leader.number, increment_counter(leader.running.state, leader.number, "together"))
     world.settle()
@@ -70,9 +70,9 @@ def _it_needs_no_other_though_newer_ones_are_written(off: Collection[str] = ()) 
 @pytest.mark.parametrize(
     ("rule", "schedule"),
     [
-        ("who_lacks_the_log_answers", _it_is_sent_while_the_leader_leads),
-        ("transfers_go_on", _it_goes_on_where_it_was),
-        ("the_log_waits", _it_needs_no_other_though_newer_ones_are_written),
+        ("reject_missing_prefix", _it_is_sent_while_the_leader_leads),
+        ("continue_snapshot_transfer", _it_goes_on_where_it_was),
+        ("retain_log_for_transfer", _it_needs_no_other_though_newer_ones_are_written),
     ],
 )
 def test_transfer_completes_with_rule_and_fails_without(rule: str, schedule: Callable[[Collection[str]], None]) -> None:

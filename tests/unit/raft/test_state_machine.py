@@ -76,11 +76,11 @@ def test_snapshot_at_any_point_gives_same_digest(log: list[list[Transaction]], p
 @settings(max_examples=150, deadline=None)
 def test_repeated_transactions_return_first_result_without_writing(log: list[list[Transaction]]) -> None:
     state = State()
-    answers: dict[str, object] = {}
+    responses: dict[str, object] = {}
     for transactions in log:
         result = apply(state, state.index + 1, transactions)
         for transaction, outcome in zip(transactions, result.outcomes, strict=True):
-            assert answers.setdefault(transaction.id, outcome) == outcome
+            assert responses.setdefault(transaction.id, outcome) == outcome
         state = result.state
     again = apply(state, state.index + 1, [transaction for transactions in log for transaction in transactions])
     assert not again.keys
@@ -109,8 +109,8 @@ def test_unknown_transaction_fields_are_ignored() -> None:
 
 
 def _change(*writes: Put | Delete, **fields: object) -> Transaction:
-    made = Transaction(id=str(uuid.uuid4()), born=0, level=1, author="", at=0.0, member=1, request="", writes=writes)
-    return msgspec.structs.replace(made, **fields)
+    created = Transaction(id=str(uuid.uuid4()), born=0, level=1, author="", at=0.0, member=1, request="", writes=writes)
+    return msgspec.structs.replace(created, **fields)
 
 
 def test_revision_preconditions_on_records_and_groups() -> None:

@@ -72,11 +72,11 @@ async def _connect(nursery: trio.Nursery, one: Side, other: Side, streams: Strea
 
 async def test_fragmented_messages_arrive_intact_and_in_order(nursery: trio.Nursery) -> None:
     one, other = Side(1), Side(2)
-    there, back = trio.testing.MemorySendStream(), trio.testing.MemorySendStream()
+    present, back = trio.testing.MemorySendStream(), trio.testing.MemorySendStream()
     here, crumbs = trio.testing.MemoryReceiveStream(), FragmentingStream()
-    there.send_all_hook = lambda: _pump(there, crumbs.source)
+    present.send_all_hook = lambda: _pump(present, crumbs.source)
     back.send_all_hook = lambda: _pump(back, here)
-    await _connect(nursery, one, other, (trio.StapledStream(there, here), trio.StapledStream(back, crumbs)))
+    await _connect(nursery, one, other, (trio.StapledStream(present, here), trio.StapledStream(back, crumbs)))
     sent = [{"type": "test", "number": number, "data": bytes(number % 50)} for number in range(200)]
     for message in sent:
         one.transport.deliver(2, message)

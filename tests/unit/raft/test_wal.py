@@ -91,147 +91,147 @@ def test_segments_rotate_and_old_ones_are_dropped() -> None:
 
 
 def test_write_on_full_disk_is_retried_without_loss() -> None:
-    lone = ScriptedMember(voters=(1,))
-    append = lone.disk.append
+    standalone = ScriptedMember(voters=(1,))
+    append = standalone.disk.append
 
     def fail(name: str, data: bytes) -> None:
         append(name, data[: len(data) // 2])
         raise OSError(errno.ENOSPC, "no space left on device")
 
-    lone.disk.append = fail  # type: ignore[method-assign]
-    lone.propose()
-    assert lone.driver.disk_full
-    assert lone.results == [Full()], "a proposed entry must fail with Full instead of waiting for space"
-    lone.disk.append = append  # type: ignore[method-assign]
-    lone.wait(1.5)
-    assert lone.results
-    assert not lone.driver.disk_full
-    lone.lose_power()
-    lone.wait(0.1)
-    assert lone.driver.state.get("t", "", "n") is not None
+    standalone.disk.append = fail  # type: ignore[method-assign]
+    standalone.propose()
+    assert standalone.driver.disk_full
+    assert standalone.results == [Full()], "a proposed entry must fail with Full instead of waiting for space"
+    standalone.disk.append = append  # type: ignore[method-assign]
+    standalone.wait(1.5)
+    assert standalone.results
+    assert not standalone.driver.disk_full
+    standalone.lose_power()
+    standalone.wait(0.1)
+    assert standalone.driver.state.get("t", "", "n") is not None
 
 
 def test_forwarded_proposals_are_dropped_while_sole_voter_is_full() -> None:
-    lone = ScriptedMember(voters=(1,), learners=(2,))
-    lone.disk.full = True
-    lone.propose()
-    assert lone.driver.disk_full
-    forwarded = encode(transaction(lone.driver.state, 2, writes=(Put("t", "", "forwarded", b""),)))
-    lone.receive(2, "propose", transactions=[forwarded])
-    lone.disk.full = False
-    lone.wait(1.5)
-    assert not lone.driver.disk_full
-    assert lone.driver.state.get("t", "", "forwarded") is None, "a stale forwarded proposal was applied"
-    lone.receive(2, "propose", transactions=[forwarded])
-    lone.wait(0.1)
-    assert lone.driver.state.get("t", "", "forwarded") is not None
+    standalone = ScriptedMember(voters=(1,), learners=(2,))
+    standalone.disk.full = True
+    standalone.propose()
+    assert standalone.driver.disk_full
+    forwarded = encode(transaction(standalone.driver.state, 2, writes=(Put("t", "", "forwarded", b""),)))
+    standalone.receive(2, "propose", transactions=[forwarded])
+    standalone.disk.full = False
+    standalone.wait(1.5)
+    assert not standalone.driver.disk_full
+    assert standalone.driver.state.get("t", "", "forwarded") is None, "a stale forwarded proposal was applied"
+    standalone.receive(2, "propose", transactions=[forwarded])
+    standalone.wait(0.1)
+    assert standalone.driver.state.get("t", "", "forwarded") is not None
 
 
 def test_write_that_failed_with_enospc_is_not_acknowledged() -> None:
     assert _loses_nothing_on_a_full_disk()
-    assert not _loses_nothing_on_a_full_disk(off=("full_disks_refuse",))
+    assert not _loses_nothing_on_a_full_disk(off=("reject_on_full_disk",))
 
 
 def _loses_nothing_on_a_full_disk(off: tuple[str, ...] = ()) -> bool:
     """Return whether a write acknowledged on a full disk, if any, survives a power loss."""
-    lone = ScriptedMember(voters=(1,), off=off)
-    lone.disk.full = True
-    lone.propose()
-    lone.disk.full = False
-    lone.lose_power()
-    lone.wait(0.1)
-    acknowledged = any(isinstance(result, Committed) for result in lone.results)
-    return not acknowledged or lone.driver.state.get("t", "", "n") is not None
+    standalone = ScriptedMember(voters=(1,), off=off)
+    standalone.disk.full = True
+    standalone.propose()
+    standalone.disk.full = False
+    standalone.lose_power()
+    standalone.wait(0.1)
+    acknowledged = any(isinstance(result, Committed) for result in standalone.results)
+    return not acknowledged or standalone.driver.state.get("t", "", "n") is not None
 
 
 def test_sync_failure_stops_member() -> None:
-    lone = ScriptedMember(voters=(1,))
+    standalone = ScriptedMember(voters=(1,))
 
     def fail(name: str) -> None:
         raise OSError(errno.EIO, "input/output error")
 
-    lone.disk.sync = fail  # type: ignore[method-assign]
+    standalone.disk.sync = fail  # type: ignore[method-assign]
     with pytest.raises(OSError, match="input/output"):
-        lone.propose()
+        standalone.propose()
 
 
 SNAPSHOTS = Limits(snapshot_entries=20, trail_entries=5)
 
 
 def _with_snapshot() -> ScriptedMember:
-    lone = ScriptedMember(voters=(1,), limits=SNAPSHOTS)
+    standalone = ScriptedMember(voters=(1,), limits=SNAPSHOTS)
     for _ in range(30):
-        lone.propose()
-    assert snapshot_file.newest(lone.disk) is not None
-    return lone
+        standalone.propose()
+    assert snapshot_file.newest(standalone.disk) is not None
+    return standalone
 
 
 def test_restart_after_snapshot_restores_state() -> None:
-    lone = _with_snapshot()
-    lone.propose(b"last")
-    tables, index = lone.driver.state.tables, lone.driver.state.index
-    lone.lose_power()
-    lone.wait(0.1)
-    assert lone.driver.state.tables == tables
-    assert lone.driver.state.index == index + 1  # The new leader's no-op entry.
+    standalone = _with_snapshot()
+    standalone.propose(b"last")
+    tables, index = standalone.driver.state.tables, standalone.driver.state.index
+    standalone.lose_power()
+    standalone.wait(0.1)
+    assert standalone.driver.state.tables == tables
+    assert standalone.driver.state.index == index + 1  # The new leader's no-op entry.
 
 
 @pytest.mark.parametrize("off", [(), ("aligned",)])
 def test_crash_between_snapshot_and_log_reset_loses_nothing(off: tuple[str, ...]) -> None:
     """A received snapshot is stored, but the log still ends before it."""
-    lone = ScriptedMember(off=off)
-    lone.append(2, 2, [entry(3, 3)], term=3, commit_index=3)
+    standalone = ScriptedMember(off=off)
+    standalone.append(2, 2, [entry(3, 3)], term=3, commit_index=3)
     change = transaction(State(), 1, writes=(Put("t", "", "kept", b"acknowledged"),))
     state = State(index=50).put(50, "t", "", "kept", change.writes[0].value)  # type: ignore[union-attr]
-    head = SnapshotHeader(Identity("lone", 1, 2), 50, 3, lone.members, 1)
+    head = SnapshotHeader(Identity("lone", 1, 2), 50, 3, standalone.members, 1)
     for data in snapshot_file.encode(head, state):
-        lone.disk.append("snapshot.part", data)
-    lone.disk.publish("snapshot.part", snapshot_file.name_of(50))
-    lone.lose_power()
-    aligned = (lone.driver.journal.base, lone.driver.journal.last) == (50, 50)
+        standalone.disk.append("snapshot.part", data)
+    standalone.disk.publish("snapshot.part", snapshot_file.name_of(50))
+    standalone.lose_power()
+    aligned = (standalone.driver.journal.base, standalone.driver.journal.last) == (50, 50)
     assert aligned == (not off), "without alignment, the log must end before the applied index"
     if aligned:
-        lone.append(2, 50, [entry(51, 3)], term=3, commit_index=51)
-        lone.lose_power()
-        lone.append(2, 51, [], term=3, commit_index=51)
-        assert lone.driver.state.get("t", "", "kept") is not None
-        assert lone.driver.state.index == 51
+        standalone.append(2, 50, [entry(51, 3)], term=3, commit_index=51)
+        standalone.lose_power()
+        standalone.append(2, 51, [], term=3, commit_index=51)
+        assert standalone.driver.state.get("t", "", "kept") is not None
+        assert standalone.driver.state.index == 51
 
 
 def test_log_without_its_snapshot_stops_member() -> None:
-    lone = _with_snapshot()
+    standalone = _with_snapshot()
     for _ in range(3000):
-        lone.driver.journal.segment_size = 1 << 30  # Force a segment rotation.
-        lone.propose()
-        if "journal-00000001" not in lone.disk.names():
+        standalone.driver.journal.segment_size = 1 << 30  # Force a segment rotation.
+        standalone.propose()
+        if "journal-00000001" not in standalone.disk.names():
             break
-    for name in snapshot_file.names(lone.disk):
-        lone.disk.remove(name)
+    for name in snapshot_file.names(standalone.disk):
+        standalone.disk.remove(name)
     with pytest.raises(CorruptionError, match="no snapshot"):
-        lone.start()
+        standalone.start()
 
 
 def test_corrupt_snapshot_stops_member() -> None:
-    lone = _with_snapshot()
-    name = snapshot_file.newest(lone.disk)
+    standalone = _with_snapshot()
+    name = snapshot_file.newest(standalone.disk)
     assert name is not None
-    data = bytearray(lone.disk.read(name))
+    data = bytearray(standalone.disk.read(name))
     data[40] ^= 1
-    lone.disk.set_content(name, bytes(data))
+    standalone.disk.set_content(name, bytes(data))
     with pytest.raises(CorruptionError, match="join again"):
-        lone.start()
+        standalone.start()
 
 
 def _writes_again_what_a_killed_process_wrote(off: tuple[str, ...] = ()) -> bool:
     """Return whether an acknowledged entry survives a power loss if its writer was killed before syncing it."""
-    lone = ScriptedMember(off=off)
-    lone.append(2, 2, [entry(3, 3)], term=3)
-    lone.kill_during_write(lambda: lone.append(2, 3, [entry(4, 3)], term=3), operations=1)
-    assert lone.driver.journal.last == 4, "the entry must be read from the page cache"
-    lone.append(2, 4, [], term=3)
-    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 5
-    lone.lose_power()
-    return lone.driver.journal.last == 4
+    standalone = ScriptedMember(off=off)
+    standalone.append(2, 2, [entry(3, 3)], term=3)
+    standalone.kill_during_write(lambda: standalone.append(2, 3, [entry(4, 3)], term=3), operations=1)
+    assert standalone.driver.journal.last == 4, "the entry must be read from the page cache"
+    standalone.append(2, 4, [], term=3)
+    assert standalone.sent("next_node_idx")[-1]["next_node_idx"] == 5
+    standalone.lose_power()
+    return standalone.driver.journal.last == 4
 
 
 def test_log_read_at_startup_is_synced_before_acknowledging() -> None:
@@ -241,37 +241,37 @@ def test_log_read_at_startup_is_synced_before_acknowledging() -> None:
 
 def test_no_ack_or_vote_is_sent_before_startup_sync() -> None:
     """The previous vote or entries may exist only in the page cache."""
-    lone = ScriptedMember()
-    lone.receive(2, "request_vote", term=9, last_log_index=9, last_log_term=8)
-    lone.outbox.clear()
-    lone.start(held=True)
-    lone.append(2, 2, [], term=9)
-    lone.receive(3, "request_vote", term=10, last_log_index=9, last_log_term=8)
-    assert lone.outbox == [(member, lone.driver.removals.greeting) for member in (2, 3)]
-    lone.outbox.clear()
-    lone.worker.held = False
-    lone.settle()
-    assert lone.outbox
+    standalone = ScriptedMember()
+    standalone.receive(2, "request_vote", term=9, last_log_index=9, last_log_term=8)
+    standalone.outbox.clear()
+    standalone.start(held=True)
+    standalone.append(2, 2, [], term=9)
+    standalone.receive(3, "request_vote", term=10, last_log_index=9, last_log_term=8)
+    assert standalone.outbox == [(member, standalone.driver.removals.greeting) for member in (2, 3)]
+    standalone.outbox.clear()
+    standalone.worker.held = False
+    standalone.settle()
+    assert standalone.outbox
 
 
 def test_log_is_rewritten_after_failed_sync() -> None:
     """The kernel has marked the pages clean, so another sync would not write them."""
-    lone = ScriptedMember()
-    lone.disk.failing = True
+    standalone = ScriptedMember()
+    standalone.disk.failing = True
     with pytest.raises(OSError, match="input/output"):
-        lone.append(2, 2, [entry(3, 3)], term=3)
-    lone.disk.failing = False
-    lone.start()
-    lone.append(2, 3, [], term=3)
-    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 4
-    lone.lose_power()
-    assert lone.driver.journal.last == 3
+        standalone.append(2, 2, [entry(3, 3)], term=3)
+    standalone.disk.failing = False
+    standalone.start()
+    standalone.append(2, 3, [], term=3)
+    assert standalone.sent("next_node_idx")[-1]["next_node_idx"] == 4
+    standalone.lose_power()
+    assert standalone.driver.journal.last == 3
 
 
 def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
     """Return whether the log opens after a partial write and its truncation both failed and space was freed."""
-    lone = ScriptedMember(voters=(1,), off=off)
-    append, truncate = lone.disk.append, lone.disk.truncate
+    standalone = ScriptedMember(voters=(1,), off=off)
+    append, truncate = standalone.disk.append, standalone.disk.truncate
 
     def fail_half_way(name: str, data: bytes) -> None:
         append(name, data[: len(data) // 2])
@@ -280,21 +280,21 @@ def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
     def fail(name: str, size: int) -> None:
         raise OSError(errno.EDQUOT, "disk quota exceeded")
 
-    lone.disk.append, lone.disk.truncate = fail_half_way, fail  # type: ignore[method-assign]
-    lone.propose()
-    lone.disk.append = append  # type: ignore[method-assign]
-    lone.wait(1.5)
-    assert lone.driver.disk_full, "nothing may be appended after a torn write"
-    lone.start()  # Startup writes nothing that needs free space.
-    lone.disk.truncate = truncate  # type: ignore[method-assign]
-    lone.wait(1.5)
-    lone.propose()
-    assert not lone.driver.disk_full
+    standalone.disk.append, standalone.disk.truncate = fail_half_way, fail  # type: ignore[method-assign]
+    standalone.propose()
+    standalone.disk.append = append  # type: ignore[method-assign]
+    standalone.wait(1.5)
+    assert standalone.driver.disk_full, "nothing may be appended after a torn write"
+    standalone.start()  # Startup writes nothing that needs free space.
+    standalone.disk.truncate = truncate  # type: ignore[method-assign]
+    standalone.wait(1.5)
+    standalone.propose()
+    assert not standalone.driver.disk_full
     try:
-        lone.start()
+        standalone.start()
     except CorruptionError:
         return False
-    return lone.driver.state.get("t", "", "n") is not None
+    return standalone.driver.state.get("t", "", "n") is not None
 
 
 def test_nothing_is_appended_after_torn_record() -> None:
@@ -303,19 +303,19 @@ def test_nothing_is_appended_after_torn_record() -> None:
 
 
 def test_failure_to_delete_old_files_does_not_block_writes() -> None:
-    lone = _with_snapshot()
+    standalone = _with_snapshot()
 
     def fail(name: str) -> None:
-        if name in lone.disk.names():
+        if name in standalone.disk.names():
             raise OSError(errno.ENOSPC, "no space left on device")
 
-    remove, lone.disk.remove = lone.disk.remove, fail  # type: ignore[method-assign]
+    remove, standalone.disk.remove = standalone.disk.remove, fail  # type: ignore[method-assign]
     for _ in range(3 * SNAPSHOTS.snapshot_entries):
-        lone.propose()
-    lone.disk.remove = remove  # type: ignore[method-assign]
+        standalone.propose()
+    standalone.disk.remove = remove  # type: ignore[method-assign]
     for _ in range(2 * SNAPSHOTS.snapshot_entries):
-        lone.propose()
-    assert len(snapshot_file.names(lone.disk)) == 1
+        standalone.propose()
+    assert len(snapshot_file.names(standalone.disk)) == 1
 
 
 def _large(lone: ScriptedMember, value: bytes) -> LogEntry:
@@ -326,29 +326,29 @@ def _large(lone: ScriptedMember, value: bytes) -> LogEntry:
 @pytest.mark.parametrize("sector", range(8))
 def test_last_record_with_missing_sector_is_discarded(sector: int) -> None:
     """Power failed during the sync: the record's end reached the disk, but an earlier sector did not."""
-    lone = ScriptedMember()
-    name, start = "journal-00000001", lone.disk.size("journal-00000001")
-    lone.append(2, 2, [_large(lone, b"value" * 40)], term=3)
-    data = bytearray(lone.disk.read(name))
+    standalone = ScriptedMember()
+    name, start = "journal-00000001", standalone.disk.size("journal-00000001")
+    standalone.append(2, 2, [_large(standalone, b"value" * 40)], term=3)
+    data = bytearray(standalone.disk.read(name))
     hole = slice(max(start, (start // SECTOR + sector) * SECTOR), (start // SECTOR + sector + 1) * SECTOR)
     assert hole.start < len(data) - SECTOR
     data[hole] = bytes(len(data[hole]))
-    lone.disk.set_content(name, bytes(data))
-    lone.start()
-    assert lone.driver.journal.last == 2
-    lone.append(2, 2, [entry(3, 3)], term=3)
-    lone.lose_power()
-    assert lone.driver.journal.last == 3
+    standalone.disk.set_content(name, bytes(data))
+    standalone.start()
+    assert standalone.driver.journal.last == 2
+    standalone.append(2, 2, [entry(3, 3)], term=3)
+    standalone.lose_power()
+    assert standalone.driver.journal.last == 3
 
 
 def test_member_started_on_full_disk_follows_leader() -> None:
-    lone = ScriptedMember()
-    lone.append(2, 2, [entry(3, 3)], term=3)
-    lone.disk.full = True
-    lone.start()
-    lone.outbox.clear()
-    lone.append(2, 3, [], term=3)
-    assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 4
+    standalone = ScriptedMember()
+    standalone.append(2, 2, [entry(3, 3)], term=3)
+    standalone.disk.full = True
+    standalone.start()
+    standalone.outbox.clear()
+    standalone.append(2, 3, [], term=3)
+    assert standalone.sent("next_node_idx")[-1]["next_node_idx"] == 4
 
 
 def test_bit_flip_before_torn_record_is_corruption() -> None:

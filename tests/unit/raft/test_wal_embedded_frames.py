@@ -16,7 +16,7 @@ from tests.harness.raft.wal_files import write_log
 
 
 def test_log_opens_after_torn_write_of_embedded_frame() -> None:
-    text, found = frame(b"anybody's description") + b"y" * 5000, set[int]()
+    text, result = frame(b"anybody's description") + b"y" * 5000, set[int]()
     for seed in range(200):
         disk = MemoryDisk(random.Random(seed))
         journal, files = write_log(disk)
@@ -25,8 +25,8 @@ def test_log_opens_after_torn_write_of_embedded_frame() -> None:
         disk.cut_power()
         read, _ = wal.load(disk)
         assert read[:] == journal[:][: len(read[:])]
-        found.add(read.last)
-    assert found == {6, 7}
+        result.add(read.last)
+    assert result == {6, 7}
 
 
 def test_embedded_frames_do_not_leak_descriptors(tmp_path: Path) -> None:

@@ -132,8 +132,8 @@ def states(t: Session) -> None:
     state_url = CONTAINERS + "/dt-1/state"
 
     def record_status() -> None:
-        found = t.quiet("GET", CONTAINERS + "/dt-1").meta or {}
-        t.record("status", {key: found.get(key) for key in ("status", "status_code")})
+        result = t.quiet("GET", CONTAINERS + "/dt-1").meta or {}
+        t.record("status", {key: result.get(key) for key in ("status", "status_code")})
 
     t.PUT(state_url, {"action": "freeze"})
     t.PUT(state_url, {"action": "restart", "timeout": 5})
@@ -195,9 +195,9 @@ def publishes(t: Session) -> None:
         r = t.POST(images, body, opmask=m)
         fp = ((r.final or {}).get("metadata") or {}).get("fingerprint")
         if fp:
-            shown = t.quiet("GET", f"{images}/{fp}").meta or {}
-            shown = {
-                k: shown.get(k)
+            info = t.quiet("GET", f"{images}/{fp}").meta or {}
+            info = {
+                k: info.get(k)
                 for k in (
                     "filename",
                     "public",
@@ -211,7 +211,7 @@ def publishes(t: Session) -> None:
                     "update_source",
                 )
             }
-            t.record("image", t.normalizer.value(shown))
+            t.record("image", t.normalizer.value(info))
             export = t.send("GET", f"{images}/{fp}/export")
             t.record(
                 "export",
