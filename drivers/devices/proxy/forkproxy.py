@@ -41,9 +41,11 @@ _NOBODY = (65534, 65534)
 _PR_SET_NO_NEW_PRIVS = 38
 _DAC_OVERRIDE = 1 << 1
 _libc = ctypes.CDLL(None, use_errno=True)
+_STORED_NAMES = {"listens_in_container": "is_inside", "proxy_protocol": "says_who"}
+"""Field names in the saved devices of running containers, which must stay readable across an upgrade."""
 
 
-class Forward(msgspec.Struct, frozen=True, tag_field="part"):
+class Forward(msgspec.Struct, frozen=True, tag_field="part", rename=_STORED_NAMES):
     """Configuration of a proxy process.
 
     Attributes:
