@@ -5,7 +5,7 @@ import itertools
 import os
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -70,12 +70,12 @@ async def assert_recovers(pool: Driver) -> None:
 
 async def test_each_threshold_crossing_is_logged_once(tmp_path: Path) -> None:
     async with small(tmp_path, "btrfs") as pool:
-        fullness, reported = UsageMonitor(lambda: [pool]), []
+        monitor, reported = UsageMonitor(lambda: [pool]), []
         for share in (0.87, 0.91, 0.95, 0.87, 0.91, 0.5, 0.91):
             await fill_to(pool, share)
             with capture_logs() as records:
-                await fullness.check()
-            reported.append((len(records), len(fullness.warnings())))
+                await monitor.check()
+            reported.append((len(records), len(monitor.warnings())))
         assert reported == [(0, 0), (1, 1), (0, 1), (0, 1), (0, 1), (1, 0), (1, 1)]
 
 
@@ -106,26 +106,27 @@ async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
     run("mount", "-t", "tmpfs", "-o", "size=32M", "tmpfs", str(state))
     try:
         async with small(state, "btrfs") as pool:
-            fullness = UsageMonitor(lambda: [pool])
+            monitor = UsageMonitor(lambda: [pool])
 
-            async def told() -> str:
-                await fullness.check()
-                return " ".join(fullness.warnings())
+            async def warnings() -> str:
+                await monitor.check()
+                return " ".join(monitor.warnings())
 
             with pytest.raises(OSError, match="No space left"):
                 write(state / "filler", bytes(32 * MIB))
             assert (
                 f"100% of its space on the host: free up space in the file system that contains {state}/disks"
-                in await told()
+                in await warnings()
             )
-            for number in range(3000):
-                (pool.path(CUSTOM) / str(number)).write_bytes(bytes(1000))
+            with suppress(OSError):  # Background writeback can make the file system read-only before the sync does.
+                for number in range(3000):
+                    (pool.path(CUSTOM) / str(number)).write_bytes(bytes(1000))
             run("btrfs", "filesystem", "sync", str(pool.mount_point), check=False)
             (state / "filler").unlink()
-            assert "has become read-only" in await told()
+            assert "has become read-only" in await warnings()
             run("umount", str(pool.mount_point))
             await pool.mount()
-            assert not await told()
+            assert not await warnings()
             await assert_recovers(pool)
     finally:
         run("umount", "--lazy", str(state))
@@ -137,9 +138,9 @@ async def assert_refuses(pool: Driver, words: str) -> None:
     for work in (partial(pool.create_volume, C2), partial(pool.restore_volume, SNAPSHOT, C1)):
         with pytest.raises(DriverError, match=FULL + words):
             await work()
-    fullness = UsageMonitor(lambda: [pool])
-    await fullness.check()
-    [warning] = fullness.warnings()
+    monitor = UsageMonitor(lambda: [pool])
+    await monitor.check()
+    [warning] = monitor.warnings()
     assert words in warning
 
 
