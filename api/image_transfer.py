@@ -12,7 +12,7 @@ from quart.wrappers import Response
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw
 from lxdnode.drivers.images.unpack import detect
-from lxdnode.node.images import multipart
+from lxdnode.node.images import http_bodies
 from lxdnode.node.images.files import ImageFiles, IncomingImage
 from lxdnode.node.images.images import UploadOptions
 
@@ -22,7 +22,7 @@ _RANGE = re.compile(r"bytes=(\d{0,30})-(\d{0,30})")
 async def send(fingerprint: str, files: ImageFiles, range_header: str) -> Response:
     """Return the response for an image export. `range_header` is the Range header, or "" for the whole image."""
     if files.rootfs is not None:
-        body = await multipart.image_body(fingerprint, files)
+        body = await http_bodies.image_body(fingerprint, files)
         return raw(body.chunks, {}, body.length, body.content_type)
     name = f"{fingerprint}{detect(files.image).extension}"
     return await send_file(files.image, {"Content-Disposition": f"inline;filename={name}"}, range_header)
@@ -30,9 +30,9 @@ async def send(fingerprint: str, files: ImageFiles, range_header: str) -> Respon
 
 async def send_file(path: Path, headers: dict[str, str], range_header: str = "") -> Response:
     """Return a response with a file, or with the single byte range requested by `range_header`."""
-    file, size = await multipart.open_with_size(path)
+    file, size = await http_bodies.open_with_size(path)
     byte_range = parse_range(range_header, size)
-    return byte_range.to_response(multipart.blocks(file, byte_range.first, byte_range.length), headers)
+    return byte_range.to_response(http_bodies.blocks(file, byte_range.first, byte_range.length), headers)
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ async def receive(request: ApiRequest, chunks: AsyncIterator[bytes], incoming: I
         Invalid: A multipart body does not consist of `metadata` followed by `rootfs`.
     """
     kind = request.headers.get("content-type", "")
-    filename = await multipart.receive(kind, chunks, incoming.write)
+    filename = await http_bodies.receive(kind, chunks, incoming.write)
     return parse_upload_headers(request, request.headers.get("x-lxd-filename", "") if filename is None else filename)
 
 

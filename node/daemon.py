@@ -51,8 +51,8 @@ from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.server.configuration import Configuration
-from lxdnode.node.server.endpoints import Endpoints, Listener
 from lxdnode.node.server.environment import HostInfo
+from lxdnode.node.server.tls_endpoints import Endpoints, Listener
 from lxdnode.node.services import Services
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
@@ -105,10 +105,10 @@ def _exit_message(error: Exception) -> str:
 
     Unexpected errors are re-raised with their traceback.
     """
-    found = first_exception(error)
-    if not isinstance(found, NodeError | CorruptionError | DriverError | OSError):
-        raise found
-    return str(found)
+    cause = first_exception(error)
+    if not isinstance(cause, NodeError | CorruptionError | DriverError | OSError):
+        raise cause
+    return str(cause)
 
 
 class _Daemon:
@@ -152,28 +152,28 @@ class _Daemon:
         store = Store(opened, opened.identity.member)
         self._peers = Peers(self._directory, store)
         view = store.view()
-        shown = own
+        presented = own
         if member_db.is_clustered(view):
-            shown = member_db.cluster_keypair(view) or keypair.load(self._directory, "cluster") or own
+            presented = member_db.cluster_keypair(view) or keypair.load(self._directory, "cluster") or own
         else:
             keypair.remove(self._directory, "cluster")
-        found = member_db.find_member(view, store.member)
-        incarnation = found.incarnation if found else 0
+        member = member_db.find_member(view, store.member)
+        incarnation = member.incarnation if member else 0
         self._events.location = lambda: member_db.name_of(store.view(), store.member)
         operations = Operations(nursery, store.member, incarnation, self._events.operation)
-        return Node(self._directory, store, own, shown, operations)
+        return Node(self._directory, store, own, presented, operations)
 
     async def _open(self, sessions: RaftSupervisor, own: KeyPair) -> RaftNode:
         """Open this member's Raft log. If it is corrupt or missing, resynchronize it from other members if possible."""
-        place = resync.load_membership(LocalState(self._directory / "notes"))
+        membership = resync.load_membership(LocalState(self._directory / "notes"))
         try:
-            return await sessions.open(own, first=place is None, bookmark=read_watermark(self._directory))
+            return await sessions.open(own, first=membership is None, bookmark=read_watermark(self._directory))
         except NewerFormat:
             raise
         except (CorruptionError, FileNotFoundError) as error:
-            if place is not None:
+            if membership is not None:
                 with suppress(resync.Removed):
-                    return await resync.Resync(self._directory, place, sessions).run(error)
+                    return await resync.Resync(self._directory, membership, sessions).run(error)
             raise NodeError(
                 f"The database in {self._directory}/raft is damaged: {error}. No other member has a copy: "
                 "move it aside, start lxd-node again, and restore a backup (lxd-node cluster restore). Data "
@@ -350,11 +350,11 @@ def _restrict_directories(directory: Path) -> None:
     taken = {".": 0o006, "logs": 0o006, "networks": 0o006, "storage-pools": 0o006, "notes": 0o077, "security": 0o077}
     for name, mask in taken.items():
         with suppress(OSError):  # The disk may be full.
-            (folder := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
-            mode = folder.lstat().st_mode
+            (subdirectory := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
+            mode = subdirectory.lstat().st_mode
             # Leave shared directories alone: others may need them.
             if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:
-                folder.chmod(mode & ~mask)
+                subdirectory.chmod(mode & ~mask)
 
 
 def _use_private_tmpdir(directory: Path) -> None:

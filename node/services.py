@@ -16,8 +16,8 @@ from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.server.configuration import Configuration
-from lxdnode.node.server.endpoints import Endpoints
 from lxdnode.node.server.environment import HostInfo
+from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 

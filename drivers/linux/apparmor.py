@@ -13,7 +13,7 @@ from pathlib import Path
 
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.load import scaled_timeout
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 
 _ENABLED = Path("/sys/module/apparmor/parameters/enabled")
 _SECURITY = Path("/sys/kernel/security/apparmor")

@@ -14,7 +14,7 @@ from functools import cached_property
 from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.load import scaled_timeout
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.linux.walk import walk_bottom_up
 
 MOUNTS = Path("/sys/fs/cgroup")

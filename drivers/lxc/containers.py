@@ -22,7 +22,6 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, remove
-from lxdnode.drivers.linux.load import scaled_timeout
 from lxdnode.drivers.linux.netlink import network_namespace
 from lxdnode.drivers.linux.process import (
     Process,
@@ -35,6 +34,7 @@ from lxdnode.drivers.linux.process import (
     waits_for_parent,
 )
 from lxdnode.drivers.linux.procfs import namespace_of
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.lxc import checkpoint
 from lxdnode.drivers.lxc.config_file import (
     PAYLOAD_PREFIX,

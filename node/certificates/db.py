@@ -66,12 +66,12 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
     exact = _get(view, prefix)
     if exact is not None:
         return prefix, exact
-    found = [item for item in list_all(view) if item[0].startswith(prefix)]
-    if not prefix or not found:
+    matches = [item for item in list_all(view) if item[0].startswith(prefix)]
+    if not prefix or not matches:
         raise NotFound(f"Certificate '{prefix}' not found")
-    if len(found) > 1:
+    if len(matches) > 1:
         raise Invalid(f"Partial fingerprint {prefix} matches more than one certificate, give more digits")
-    return found[0]
+    return matches[0]
 
 
 def add(tx: Tx, der: bytes, name: str, kind: str = "client") -> str:

@@ -11,7 +11,7 @@ from lxdnode.node.cli.client import ApiError, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.history import collect, history_options, print_history
 from lxdnode.node.errors import Invalid
-from lxdnode.node.history import entries
+from lxdnode.node.history import queries
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from lxdnode.raft.history import files as history_files
@@ -56,7 +56,7 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
 
     def ask(values: dict[str, str]) -> Any:
         try:
-            matches = entries.find(disk, entries.parse_query(values, View(contents.state)), [tail])
+            matches = queries.find(disk, queries.parse_query(values, View(contents.state)), [tail])
         except Invalid as error:
             raise ApiError(str(error)) from error
         return msgspec.to_builtins(matches)
@@ -77,5 +77,5 @@ def _records(contents: Contents) -> Any:
     for table in sorted(state.tables):
         for group in sorted(state.groups(table)):
             for name, document in sorted(state.group(table, group).items()):
-                value = entries.decode_redacted(table, name, document.value)
+                value = queries.decode_redacted(table, name, document.value)
                 yield {"table": table, "group": group, "name": name, "revision": document.revision, "value": value}

@@ -21,7 +21,7 @@ from lxdnode.node.http.connection import request
 from lxdnode.node.members.db import find_member, set_phase
 from lxdnode.node.members.join_request import JoinPayload, JoinResource
 from lxdnode.node.members.peers import RevocableStream, dial, dial_raft
-from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address, change
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View

@@ -15,7 +15,7 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
-from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls import keypair

@@ -29,7 +29,7 @@ from lxdnode.node.members.peers import RevocableStream
 from lxdnode.node.members.records import Member
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.server.configuration import Configuration
-from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address, change
 from lxdnode.node.settings.keys import ADDRESS, ADDRESS_KEYS, CLUSTER_ADDRESS, with_port
 from lxdnode.node.state import Node

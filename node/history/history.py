@@ -10,8 +10,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.history import entries
-from lxdnode.node.history.entries import find
+from lxdnode.node.history.queries import find, parse_query
 from lxdnode.node.members.db import members
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.settings.records import SETTINGS
@@ -107,7 +106,7 @@ class History:
         Raises:
             Invalid: A parameter is malformed.
         """
-        query = entries.parse_query(values, self._store.view())
+        query = parse_query(values, self._store.view())
         query = replace(query, since_at=max(query.since_at, self._oldest()))
         return await self._store.log.history.read(lambda disk: msgspec.Raw(msgspec.json.encode(find(disk, query))))
 

@@ -10,7 +10,7 @@ from typing import Protocol
 
 import trio
 
-from lxdnode.drivers.linux.load import scaled_timeout
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError
 
 CHUNK = 64 * 2**10

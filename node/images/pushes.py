@@ -14,8 +14,8 @@ from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.http.operation_websockets import new_secret
 from lxdnode.node.images.files import ImageFiles
+from lxdnode.node.images.http_bodies import image_body
 from lxdnode.node.images.images import UploadOptions
-from lxdnode.node.images.multipart import image_body
 from lxdnode.node.operations.operations import SUCCESS, Operation
 from lxdnode.node.state import Node
 

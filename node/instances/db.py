@@ -18,7 +18,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.instances import allocations, cloud_init, name_reservations, unsupported_keys, validation, volatile
+from lxdnode.node.instances import cloud_init, ip_allocations, name_reservations, unsupported_keys, validation, volatile
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.records import (
     CONTAINERS,
@@ -363,7 +363,7 @@ def delete_records(tx: Tx, id: str) -> None:
     backup_db.delete_all_records(tx, id)
     status = tx.get(STATUS, id) or Status()
     volatile.release(tx, id, status.volatile, container.member)
-    allocations.release(tx, id, status)
+    ip_allocations.release(tx, id, status)
     _update_references(tx, id, _references(tx, container), set())
     tx.release_name(KIND, container.name)
     name_reservations.release(tx, id)

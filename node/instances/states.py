@@ -13,8 +13,8 @@ from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import usage
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.load import scaled_timeout
 from lxdnode.drivers.linux.netlink import Interface, interface_names
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS, STATUS_CODES, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
@@ -36,62 +36,63 @@ States = dict[str, Any]
 _NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
 
 
-async def read(runner: Runner, found: Expanded, host_interfaces: dict[int, str] | None = None) -> dict[str, Any]:
+async def read(runner: Runner, instance: Expanded, host_interfaces: dict[int, str] | None = None) -> dict[str, Any]:
     """Return the API state object of a container on this member.
 
     Args:
         host_interfaces: The host's interface names by index, if already known.
     """
-    live = runner.live(found.id)
-    status = runner.state(found.id)
-    shown: dict[str, Any] = {"status": status, "status_code": STATUS_CODES[status]}
+    live = runner.live(instance.id)
+    status = runner.state(instance.id)
+    state: dict[str, Any] = {"status": status, "status_code": STATUS_CODES[status]}
     if live is None or status == STOPPED:
         empty = {"disk": None, "network": None, "memory": _NO_MEMORY, "pid": 0, "processes": 0, "cpu": {"usage": 0}}
-        return shown | empty
-    used = await run_blocking(found.id, usage.read, live.running.init, live.running.groups, runner.layout)
+        return state | empty
+    used = await run_blocking(instance.id, usage.read, live.running.init, live.running.groups, runner.layout)
     if host_interfaces is None:
         host_interfaces = await trio.to_thread.run_sync(interface_names)
-    return shown | {
+    return state | {
         "cpu": {"usage": used.cpu},
-        "disk": await _disk(runner, found),
+        "disk": await _disk(runner, instance),
         "memory": {
             "usage": used.memory,
             "usage_peak": used.memory_peak,
             "swap_usage": used.swap,
             "swap_usage_peak": used.swap_peak,
         },
-        "network": {one.name: _interface(one, host_interfaces) for one in used.interfaces},
+        "network": {interface.name: _interface(interface, host_interfaces) for interface in used.interfaces},
         "pid": live.running.init.pid,
         "processes": used.processes,
     }
 
 
-async def _disk(runner: Runner, found: Expanded) -> dict[str, Any]:
+async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
     """Return the `disk` section of a container's state: root disk usage, if the storage driver can report it."""
-    used = await runner.disk_usage(found)
-    return {} if used is None else {root_disk(found.devices)[0]: {"usage": used}}
+    used = await runner.disk_usage(instance)
+    return {} if used is None else {root_disk(instance.devices)[0]: {"usage": used}}
 
 
-def _interface(one: Interface, host_interfaces: dict[int, str]) -> dict[str, Any]:
+def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[str, Any]:
     return {
         "addresses": [
-            {"family": a.family, "address": a.address, "netmask": a.netmask, "scope": a.scope} for a in one.addresses
+            {"family": a.family, "address": a.address, "netmask": a.netmask, "scope": a.scope}
+            for a in interface.addresses
         ],
         "counters": {
-            "bytes_received": one.bytes_received,
-            "bytes_sent": one.bytes_sent,
-            "packets_received": one.packets_received,
-            "packets_sent": one.packets_sent,
-            "errors_received": one.errors_received,
-            "errors_sent": one.errors_sent,
-            "packets_dropped_inbound": one.packets_dropped_inbound,
-            "packets_dropped_outbound": one.packets_dropped_outbound,
+            "bytes_received": interface.bytes_received,
+            "bytes_sent": interface.bytes_sent,
+            "packets_received": interface.packets_received,
+            "packets_sent": interface.packets_sent,
+            "errors_received": interface.errors_received,
+            "errors_sent": interface.errors_sent,
+            "packets_dropped_inbound": interface.packets_dropped_inbound,
+            "packets_dropped_outbound": interface.packets_dropped_outbound,
         },
-        "hwaddr": one.hwaddr,
-        "host_name": host_interfaces.get(one.peer, "") if one.peer else "",
-        "mtu": one.mtu,
-        "state": one.state,
-        "type": one.type,
+        "hwaddr": interface.hwaddr,
+        "host_name": host_interfaces.get(interface.peer, "") if interface.peer else "",
+        "mtu": interface.mtu,
+        "state": interface.state,
+        "type": interface.type,
     }
 
 
@@ -138,11 +139,11 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
 
 async def states_by_member(node: Node, runner: Runner, view: View, members: Collection[int]) -> dict[int, States]:
     """Query members in parallel for their container states. Members that are or become unreachable are omitted."""
-    found: dict[int, States] = {}
+    by_member: dict[int, States] = {}
 
     async def query(number: int) -> None:
         try:
-            found[number] = (await node.peers.query(number, PATH)).metadata()
+            by_member[number] = (await node.peers.query(number, PATH)).metadata()
         except NodeError as error:
             logger.warning("omitting a member's container states from listing", member=number, error=str(error))
 
@@ -150,5 +151,5 @@ async def states_by_member(node: Node, runner: Runner, view: View, members: Coll
         for number in set(members) & node.members.reachable() - {node.member}:
             nursery.start_soon(query, number)
         if node.member in members:
-            found[node.member] = await local_states(node, runner, view)
-    return found
+            by_member[node.member] = await local_states(node, runner, view)
+    return by_member

@@ -10,7 +10,7 @@ import trio
 from cryptography import x509
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.load import scaled_timeout
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError

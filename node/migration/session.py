@@ -16,7 +16,7 @@ from typing import Protocol
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import block, fsutil, rsync
+from lxdnode.drivers.storage import block_volume_files, fsutil, rsync
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.operation_websockets import CONTROL, Socket
 from lxdnode.node.migration.fs_channel import TRANSFER_ABORTED, FilesystemChannel
@@ -270,7 +270,7 @@ class _Sender:
         async with item.freeze():
             files = FilesystemChannel(await self._sockets.get(socket), item.name, self._report, idle_timeout)
             if self._is_block:
-                await files.send_all(block.read(item.path))
+                await files.send_all(block_volume_files.read(item.path))
             else:
                 await rsync.send(item.path, files, features=self._features, limit=self._limit)
 

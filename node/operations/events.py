@@ -129,7 +129,9 @@ class Events:
     def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False) -> None:
         """Send an event to all listeners that have subscribed to its type."""
         text = ""
-        for listener in [one for one in self._listeners if type in one.types and not (clients_only and one.local)]:
+        for listener in [
+            listener for listener in self._listeners if type in listener.types and not (clients_only and listener.local)
+        ]:
             text = text or encode(message)
             if not listener.offer(text):
                 self._listeners.discard(listener)

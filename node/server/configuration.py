@@ -9,7 +9,7 @@ import trio
 
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.members.db import is_clustered, set_address
-from lxdnode.node.server.endpoints import Listener
+from lxdnode.node.server.tls_endpoints import Listener
 from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import (
     ADDRESS,

@@ -20,11 +20,11 @@ from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
+from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, container_volumes
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer, TransferSpec
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.storage.shared_pools import SharedPools
-from lxdnode.node.storage.snapshots import SnapshotVolumes, container_volumes
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from lxdnode.node.storage.volume_copies import VolumeCopies
 from lxdnode.node.storage.volume_migrations import VolumeMigrations

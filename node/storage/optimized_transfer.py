@@ -28,9 +28,9 @@ from lxdnode.node.migration.messages import Snapshot, Subvolume
 from lxdnode.node.migration.session import Fits, Sink
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, populate_volume
-from lxdnode.node.storage.move_cache import MoveCache
+from lxdnode.node.storage.instance_snapshots import container_volumes
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.snapshots import container_volumes
+from lxdnode.node.storage.send_parent_cache import MoveCache
 
 BACKEND = "btrfs"
 _BACKUP_YAML = "backup.yaml"

@@ -12,7 +12,7 @@ import structlog
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import block
+from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.registry import find
@@ -156,6 +156,6 @@ async def apply_size(driver: Driver, volume: Volume) -> None:
         DriverError: The size could not be applied.
     """
     if volume.is_block:
-        await block.grow(driver.path(to_driver_volume(volume)), block.size_of(volume.config))
+        await block_volume_files.grow(driver.path(to_driver_volume(volume)), block_volume_files.size_of(volume.config))
     elif driver.capabilities.quotas:
         await driver.set_quota(to_driver_volume(volume), parse_size(volume.config.get("size", "")))

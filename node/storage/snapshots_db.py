@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from lxdnode.drivers.storage.block import size_of
+from lxdnode.drivers.storage.block_volume_files import size_of
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.storage import volumes_db

@@ -16,7 +16,7 @@ import structlog
 from lxdnode.drivers.config import InvalidKey, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block, fsutil, keys
+from lxdnode.drivers.storage import block_volume_files, fsutil, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import NodeError
@@ -133,7 +133,8 @@ async def _fill(
             with interruptible():
                 if requested.is_block:
                     await sink.receive_stream(
-                        label, partial(block.write, path, max_size=block.size_of(requested.config))
+                        label,
+                        partial(block_volume_files.write, path, max_size=block_volume_files.size_of(requested.config)),
                     )
                 else:
                     await sink.receive_files(path, label)

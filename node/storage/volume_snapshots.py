@@ -16,7 +16,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block, keys
+from lxdnode.drivers.storage import block_volume_files, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.local_state import LocalState, log_recovery_errors
@@ -203,7 +203,7 @@ class VolumeSnapshots:
                 f"The restore is retried every minute: {error}"
             ) from error
         self._node.local_state.delete(SHIFTS, id, durably=True)
-        disk = await block.current_size(driver.path(to_driver_volume(volume))) if volume.is_block else 0
+        disk = await block_volume_files.current_size(driver.path(to_driver_volume(volume))) if volume.is_block else 0
         write = partial(_record_restore, id=id, restore=restore, disk=disk)
         await self._transact(requestor, f"restore volume {volume.name}", write)
         await apply_size(driver, volume)

@@ -8,7 +8,7 @@ from urllib.parse import quote
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, without_empty
-from lxdnode.drivers.storage import block, keys, registry
+from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import db as image_db
@@ -147,10 +147,9 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
     """
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
-    if volume.is_block and pool.driver not in block.DRIVERS:
-        raise Invalid(
-            f'Block volumes require a pool with driver {" or ".join(block.DRIVERS)}: "{pool.name}" uses {pool.driver}'
-        )
+    if volume.is_block and pool.driver not in block_volume_files.DRIVERS:
+        drivers = " or ".join(block_volume_files.DRIVERS)
+        raise Invalid(f'Block volumes require a pool with driver {drivers}: "{pool.name}" uses {pool.driver}')
     try:
         keys.check_volume(volume.keys_of(pool.driver), volume.config)
     except InvalidKey as error:
@@ -233,7 +232,7 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
 
 def check_not_shrunk(volume: Volume, new: Mapping[str, str]) -> None:
     """Raise Invalid if a new configuration would shrink a block volume."""
-    if volume.is_block and block.size_of(new) < (size := block.size_of(volume.config)):
+    if volume.is_block and block_volume_files.size_of(new) < (size := block_volume_files.size_of(volume.config)):
         raise Invalid(f'Block volumes cannot be shrunk: "{volume.name}" has {size} bytes')
 
 

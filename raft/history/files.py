@@ -41,15 +41,15 @@ class HistoryEntry(msgspec.Struct, frozen=True):
     def transactions(self) -> Iterator[tuple[Transaction, tuple[bytes | None, ...]]]:
         """Yield each committed transaction of this entry, with the values that its writes replaced."""
         transactions = unpack(self.command).transactions
-        for place, before in self.replaced:
-            yield transactions[place], before
+        for position, before in self.replaced:
+            yield transactions[position], before
 
     def change(self) -> Change:
         """Convert this history entry to a `Change` notification: the keys written and the events emitted."""
         done = [transaction for transaction, _ in self.transactions()]
-        keys = {(write.table, write.group, write.name): None for one in done for write in one.writes}
-        events = tuple(event for one in done for event in one.attributed_events)
-        return Change(self.index, tuple(keys), events, max(one.at for one in done))
+        keys = {(write.table, write.group, write.name): None for item in done for write in item.writes}
+        events = tuple(event for item in done for event in item.attributed_events)
+        return Change(self.index, tuple(keys), events, max(item.at for item in done))
 
 
 class Chunk(msgspec.Struct, frozen=True):
@@ -85,7 +85,7 @@ def clip(chunks: Iterable[Chunk], after: int, until: int) -> list[Chunk]:
             max(chunk.after, after),
             min(chunk.index, until),
             chunk.at,
-            tuple(one for one in chunk.entries if after < one.index <= until),
+            tuple(entry for entry in chunk.entries if after < entry.index <= until),
         )
         for chunk in chunks
         if chunk.index > after and chunk.after < until
@@ -126,8 +126,8 @@ def read_oldest_first(disk: Disk, after: int, *, lenient: bool = False) -> Itera
     for name, following in pairwise([*_names(disk), ""]):
         if following and _after(following) <= after:
             continue
-        if found := [chunk for chunk in decode(_read(disk, name, lenient)) if chunk.index > after]:
-            yield found
+        if chunks := [chunk for chunk in decode(_read(disk, name, lenient)) if chunk.index > after]:
+            yield chunks
 
 
 def read_newest_first(disk: Disk, *, lenient: bool = False) -> Iterator[list[Chunk]]:
@@ -138,13 +138,13 @@ def read_newest_first(disk: Disk, *, lenient: bool = False) -> Iterator[list[Chu
 
 def gaps(disk: Disk, last: int) -> list[tuple[int, int]]:
     """Return the log index ranges (start, end] up to `last` that are missing from the local history."""
-    found, known = [], FIRST_LOG_INDEX
+    newer_chunks, known = [], FIRST_LOG_INDEX
     for chunks in read_oldest_first(disk, 0):
         for chunk in chunks:
             if chunk.after > known:
-                found.append((known, chunk.after))
+                newer_chunks.append((known, chunk.after))
             known = max(known, chunk.index)
-    return [*found, (known, last)] if last > known else found
+    return [*newer_chunks, (known, last)] if last > known else newer_chunks
 
 
 class HistoryFiles:
@@ -221,8 +221,8 @@ class HistoryFiles:
 
     def _fits(self, tail: FileAppender, chunk: Chunk) -> bool:
         """Return whether a chunk can be appended to the active segment."""
-        young = chunk.at < _start_time(tail.name) + SEGMENT_SECONDS
-        return young and chunk.after == self.index and tail.size < self._segment_limit
+        is_recent = chunk.at < _start_time(tail.name) + SEGMENT_SECONDS
+        return is_recent and chunk.after == self.index and tail.size < self._segment_limit
 
     def _publish(self, first: Chunk, data: bytes) -> str:
         name = f"{_PREFIX}{first.after:016d}-{int(first.at):012d}"
@@ -242,9 +242,9 @@ class HistoryFiles:
         """
         names = _names(self._disk)
         total = sum(self._disk.size(name) for name in names)
-        young = next((at for at in range(len(names) - 1, 0, -1) if 0 < _start_time(names[at]) < before), 0)
+        first_recent = next((at for at in range(len(names) - 1, 0, -1) if 0 < _start_time(names[at]) < before), 0)
         for at, name in enumerate(names[:-1]):
-            if at >= young and total <= self._total_limit:
+            if at >= first_recent and total <= self._total_limit:
                 return
             total -= self._disk.size(name)
             if not discard(self._disk, name):
@@ -302,12 +302,12 @@ class HistoryWriter:
                 self.written = self.last  # Count gaps as written, or waiters would block forever.
             return
         self.due = min(self.due, now + CHUNK_SECONDS)
-        much = self._bytes >= CHUNK_BYTES and self.failure is None
+        is_full = self._bytes >= CHUNK_BYTES and self.failure is None
         if self._bytes > BACKLOG_BYTES:
             self._drop_backlog()
         elif self._busy:
             self.due = float("inf")  # Completion of the job triggers the next step.
-        elif self._flush_requested or much or now >= self.due:
+        elif self._flush_requested or is_full or now >= self.due:
             self.write(sync=False)
 
     def write(self, *, sync: bool, then: Callable[[], None] | None = None) -> None:

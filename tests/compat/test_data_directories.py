@@ -16,7 +16,7 @@ import pytest
 import trio
 
 import lxdnode.node
-from lxdnode.node.history.entries import HIDDEN, find, parse_query
+from lxdnode.node.history.queries import HIDDEN, find, parse_query
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES

@@ -6,7 +6,7 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.btrfs import disk
+from lxdnode.drivers.storage.btrfs import backing_filesystem
 from lxdnode.drivers.storage.registry import find
 from tests.harness.block import loop_device
 from tests.harness.namespaces import run
@@ -15,7 +15,7 @@ from tests.harness.namespaces import run
 async def test_device_formatted_by_crashed_daemon_is_reused(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     with loop_device(tmp_path) as device:
-        await disk.create_on_device(Path(device), "lxd-node:p1")
+        await backing_filesystem.create_on_device(Path(device), "lxd-node:p1")
         created = find("btrfs")(tmp_path / "state", "p1", {"source": device})
         pool = find("btrfs")(tmp_path / "state", "p1", await created.create())
         await pool.create_volume(Volume(Kind.CUSTOM, "v"))

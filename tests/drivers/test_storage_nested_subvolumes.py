@@ -10,7 +10,7 @@ import trio
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.linux.idmap_shift import shift
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.btrfs import disk, nesting, quotas, staging, subvolumes
+from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from tests.harness.block import mounted_btrfs
@@ -138,7 +138,7 @@ async def test_volume_over_quota_can_be_restored_and_deleted(pool: Btrfs) -> Non
 
 
 async def test_qgroup_is_removed_after_its_volume(pool: Btrfs) -> None:
-    groups = disk.SYSFS / subvolumes.file_system(pool.mount_point) / "qgroups"
+    groups = backing_filesystem.SYSFS / subvolumes.file_system(pool.mount_point) / "qgroups"
     await pool.set_quota(C1, 20 << 20)
     await trio.run_process(["btrfs", "qgroup", "create", "1/100", pool.mount_point])
     quotas.delete_stale_qgroups(pool.mount_point)

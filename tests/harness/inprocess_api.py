@@ -33,8 +33,8 @@ from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.server.configuration import Configuration
-from lxdnode.node.server.endpoints import Endpoints
 from lxdnode.node.server.environment import HostInfo
+from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.services import Services
 from lxdnode.node.state import Node
 from lxdnode.node.store.store import Store

@@ -2,7 +2,7 @@
 
 OLDER = """
 from lxdnode.node import cli
-from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.server.tls_endpoints import Endpoints
 async def nothing(*_arguments):
     pass
 Endpoints.replace_member_keypair = Endpoints.rotate_shared_key = nothing

@@ -15,8 +15,8 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.load import scaled_timeout
 from lxdnode.drivers.linux.process import Process, start_time
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 
 _MODULE = "lxdnode.drivers.devices.proxy.forkproxy"
 _START_TIMEOUT = 20.0

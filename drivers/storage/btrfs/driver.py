@@ -27,7 +27,7 @@ from lxdnode.drivers.storage.base import (
     loop_file_path,
     restrict_to_root,
 )
-from lxdnode.drivers.storage.btrfs import disk, nesting, quotas, staging, subvolumes
+from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
 from lxdnode.drivers.storage.dir.driver import Dir
 
 logger = structlog.get_logger(__name__)
@@ -73,7 +73,7 @@ class Btrfs(Dir, StreamingDriver):
             if any(own.mount_point.iterdir()):
                 raise DriverError(f"{own.source} contains volumes of another pool. Move it away first")
             if self._uuid:
-                await disk.reserve_device_end(own.mount_point)
+                await backing_filesystem.reserve_device_end(own.mount_point)
         return own.config
 
     async def _make_file_system(self) -> tuple["Btrfs", bool]:
@@ -83,21 +83,25 @@ class Btrfs(Dir, StreamingDriver):
             A driver with the pool's final configuration, and whether the file system was newly created.
         """
         if self._uuid:
-            if not await disk.exists(self._uuid):
+            if not await backing_filesystem.exists(self._uuid):
                 raise DriverError('invalid "source" property')
             return self, False
         if self._is_on_device:
             if self.mount_point.is_mount():  # Mounted by a daemon that died before recording the pool.
-                return self._with_config(source=await disk.uuid_of(self.mount_point), size=""), False
+                return self._with_config(source=await backing_filesystem.uuid_of(self.mount_point), size=""), False
             label = f"lxd-node:{self.pool}"
-            if uuid := await disk.find(self.source, label):  # Likewise. `create` accepts it only if it is empty.
+            if uuid := await backing_filesystem.find(
+                self.source, label
+            ):  # Likewise. `create` accepts it only if it is empty.
                 return self._with_config(source=uuid, size=""), False
-            return self._with_config(source=await disk.create_on_device(self.source, label), size=""), True
+            return self._with_config(
+                source=await backing_filesystem.create_on_device(self.source, label), size=""
+            ), True
         is_new, size = (
             not self._file.exists(),
             self.config.get("size") or f"{backing_device.default_size_gib(self._state)}GiB",
         )
-        await disk.create_in_file(self._file, parse_size(size), self.pool)
+        await backing_filesystem.create_in_file(self._file, parse_size(size), self.pool)
         return self._with_config(source=str(self._file), size=size), is_new
 
     async def _create_in_directory(self) -> dict[str, str]:
@@ -106,7 +110,7 @@ class Btrfs(Dir, StreamingDriver):
         If the directory exists and is empty, it is replaced by a subvolume, which can be listed and deleted.
         """
         self._check_source()
-        if await disk.uuid_of(self.source):
+        if await backing_filesystem.uuid_of(self.source):
             raise DriverError(f'The source "{self.source}" is the root of a file system. Specify a directory inside it')
         async with Rollback() as undo:
             if self.source.is_dir() and not subvolumes.is_subvolume(self.source) and not any(self.source.iterdir()):
@@ -123,7 +127,7 @@ class Btrfs(Dir, StreamingDriver):
             return
         await self.unmount()
         if self._uuid:
-            await disk.wipe(self._uuid)
+            await backing_filesystem.wipe(self._uuid)
         self._file.unlink(missing_ok=True)
 
     async def mount(self) -> None:

@@ -15,7 +15,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.storage import fsutil
-from lxdnode.drivers.storage.btrfs import disk, nesting, subvolumes
+from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, subvolumes
 
 _CREATE, _ASSIGN, _RESCAN, _WAIT = 0x4010942A, 0x40189429, 0x4040942C, 0x942E
 _LEVEL = 1 << 48
@@ -155,7 +155,7 @@ def _qgroups_directory(path: Path) -> Path:
 
     The `btrfs` command would read all qgroups to report one.
     """
-    return disk.SYSFS / subvolumes.file_system(path) / "qgroups"
+    return backing_filesystem.SYSFS / subvolumes.file_system(path) / "qgroups"
 
 
 def _read(file: Path) -> int | None:

@@ -8,7 +8,7 @@ from typing import Protocol
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
-from lxdnode.node.images.multipart import Write
+from lxdnode.node.images.http_bodies import Write
 from lxdnode.node.images.records import Image
 
 _FINGERPRINT = re.compile(r"[0-9a-f]{64}")

@@ -10,8 +10,8 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.http.connection import HttpResponse
-from lxdnode.node.images import multipart
-from lxdnode.node.images.multipart import Write
+from lxdnode.node.images import http_bodies
+from lxdnode.node.images.http_bodies import Write
 from lxdnode.node.images.records import Image, Remote
 from lxdnode.node.images.remotes.base import FoundImage, validate_fingerprint
 
@@ -68,7 +68,7 @@ class LxdServer:
         async with http_client.exchange(url + self._query, self._connect_options) as exchange:
             if exchange.status != 200:
                 raise NodeError(f"Unable to fetch {url}: {exchange.status}")
-            await multipart.receive(exchange.headers.get("content-type", ""), exchange.chunks(), write)
+            await http_bodies.receive(exchange.headers.get("content-type", ""), exchange.chunks(), write)
 
 
 def _record(image: _ApiImage) -> Image:

@@ -17,7 +17,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.files import PARTS
-from lxdnode.node.images.multipart import Write
+from lxdnode.node.images.http_bodies import Write
 from lxdnode.node.images.records import Image, Remote
 from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch, is_fingerprint
 

@@ -30,7 +30,7 @@ from lxdnode.node.instances.driver import InstanceDriver, StartSpec
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running import start_settings
-from lxdnode.node.instances.running.addresses import AddressGuard
+from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
 from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths, listen, load_applied, save_applied
 from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher

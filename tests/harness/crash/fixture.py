@@ -40,7 +40,7 @@ FILES = (
     "node/cluster_resources/reconciler.py",
     "node/local_state.py",
     "node/storage/pools.py",
-    "node/storage/snapshots.py",
+    "node/storage/instance_snapshots.py",
     "node/storage/instance_volumes.py",
     *(f"node/storage/{name}.py" for name in ("volumes", "volume_copies", "volume_snapshots")),
     "drivers/command.py",

@@ -25,7 +25,7 @@ from lxdnode.node.cluster import remove_member
 from lxdnode.node.cluster.join import Join
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.cluster.raft_supervisor import RaftSession
-from lxdnode.node.server.endpoints import Endpoints
+from lxdnode.node.server.tls_endpoints import Endpoints
 def flagged(word):
     return os.path.exists(os.environ["LXD_DIR"] + "." + word)
 def slow(descriptor, sync=os.fdatasync):

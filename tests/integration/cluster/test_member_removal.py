@@ -324,11 +324,11 @@ def _crash_before_cleanup(remover: Daemon, removed: Daemon) -> None:
     """Crash the remover between a forced removal and the batched deletion of the member's records."""
     source = "node/cluster/remove_member.py"
     lines = (SOURCES / source).read_text().splitlines()
-    pieces = next(number for number, line in enumerate(lines, 1) if "self._resources, leaving.number)" in line)
+    cleanup_line = next(number for number, line in enumerate(lines, 1) if "self._resources, departing.number)" in line)
     remover.terminate()
     enable_tracing(remover, [source])
     remover.start().wait_ready()
-    set_crash_point(remover, f"{source}:{pieces}")
+    set_crash_point(remover, f"{source}:{cleanup_line}")
     with pytest.raises(OSError, match=r".*"):
         remover.delete(f"/1.0/cluster/members/{removed.name}?force=1")
 

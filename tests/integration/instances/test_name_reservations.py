@@ -17,7 +17,7 @@ import os, pathlib, trio
 from lxdnode.drivers.storage.btrfs import streams
 from lxdnode.node import cli
 from lxdnode.node.instances.root_volume import RootVolumes
-from lxdnode.node.storage.snapshots import SnapshotVolumes
+from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.storage.instance_volumes import Storage
 def lasting(step, work):
     async def held(*arguments):

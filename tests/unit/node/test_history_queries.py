@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.history.entries import HIDDEN, MAX_SHOWN_BYTES, QueryResult, find, parse_query
+from lxdnode.node.history.queries import HIDDEN, MAX_SHOWN_BYTES, QueryResult, find, parse_query
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.tables import COMMIT_MARKERS, Marker, Tx, View

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterable
 import pytest
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.images import multipart
+from lxdnode.node.images import http_bodies
 
 KIND = "multipart/form-data; boundary=XX"
 
@@ -34,7 +34,7 @@ async def receive(kind: str, *chunks: bytes) -> tuple[str | None, dict[str, byte
     async def write(name: str, data: bytes) -> None:
         parts[name] = parts.get(name, b"") + data
 
-    return await multipart.receive(kind, Sent(chunks), write), parts
+    return await http_bodies.receive(kind, Sent(chunks), write), parts
 
 
 async def test_parts_need_no_file_names() -> None:

@@ -15,7 +15,7 @@ from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.operations.events import Events
-from lxdnode.node.server.endpoints import Endpoints, Listener
+from lxdnode.node.server.tls_endpoints import Endpoints, Listener
 from lxdnode.node.state import Locks, Node
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx

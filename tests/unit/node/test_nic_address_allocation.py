@@ -6,8 +6,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network.allocation import DhcpServer
 from lxdnode.drivers.network.leases import Lease
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import allocations
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import ip_allocations
 from lxdnode.node.instances.records import expand
 from tests.harness.fakes.container_db import ContainerDatabase
 
@@ -20,7 +20,7 @@ IPV6 = {"ipv6.address": "fd42::1/64"}
 
 def allocate(world: ContainerDatabase, config: dict[str, str], *leases: Lease, in_use: bool = False) -> tuple[str, str]:
     servers = {"br0": DhcpServer("br0", config, leases)}
-    world.transact(lambda draft: allocations.allocate(draft, "c1", servers, in_use=in_use))
+    world.transact(lambda draft: ip_allocations.allocate(draft, "c1", servers, in_use=in_use))
     nic = expand(world.view, "c1").effective_devices["eth0"]
     return nic["ipv4.address"], nic["ipv6.address"]
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from lxdnode.drivers.linux import load
+from lxdnode.drivers.linux import timeouts
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
 from lxdnode.node.instances.running.limits import CgroupLimits
@@ -87,9 +87,9 @@ async def test_query_to_unresponsive_member_times_out(
 def test_timeouts_grow_with_the_load_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch, loadavg: str, expected: float
 ) -> None:
-    monkeypatch.setattr(load, "Path", lambda _: SimpleNamespace(read_text=lambda: loadavg))
+    monkeypatch.setattr(timeouts, "Path", lambda _: SimpleNamespace(read_text=lambda: loadavg))
     monkeypatch.setattr("os.cpu_count", lambda: 2)
-    assert load.scaled_timeout(10) == expected
+    assert timeouts.scaled_timeout(10) == expected
 
 
 async def test_containers_that_stop_together_share_one_cpu_rebalance(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,8 @@ import structlog
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import fan, keys
-from lxdnode.node.instances import allocations, validation
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import ip_allocations, validation
 from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, Expanded, expand
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -61,11 +61,11 @@ class AddressGuard:
             in_use: The container is running with its addresses, so it keeps them while they are in the DHCP range.
         """
         instance = expand(self._node.store.view(), id)
-        names = {nic.parent for nic, _keys in allocations.nics_needing_addresses(instance)}
+        names = {nic.parent for nic, _keys in ip_allocations.nics_needing_addresses(instance)}
         if not names:
             return instance
         servers = {name: server for name in names if (server := await self._networks.dhcp_server(name))}
-        allocate = partial(allocations.allocate, id=id, servers=servers, in_use=in_use)
+        allocate = partial(ip_allocations.allocate, id=id, servers=servers, in_use=in_use)
         allocate(tx := Tx(self._node.log.state))
         if not tx.is_empty:
             await self._reports.transact(f"allocate addresses for container {instance.name}", allocate)
