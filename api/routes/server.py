@@ -9,9 +9,9 @@ from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.types.server import Memory, Processors, ServerPut, ServerResources, Socket
-from lxdnode.api.types.storage import Inodes, Resources, Space
-from lxdnode.drivers.linux import hardware
+from lxdnode.api.types.server import ServerPut
+from lxdnode.drivers.hardware import inventory
+from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.server.environment import environment
 from lxdnode.node.settings.keys import render
@@ -58,6 +58,7 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
         node.settings.get("core.https_address"),
         services.storage.driver_versions(),
         services.containers.runner.driver.version,
+        services.containers.runner.driver.features,
         node.store.exclusion_reason,
     )
 
@@ -74,24 +75,12 @@ async def patch_configuration(request: ApiRequest) -> Response:
     return await _change(request, replace=False)
 
 
-@blueprint.api_route("GET", "/1.0/resources", extension="resources", target=True, response=ServerResources)
+@blueprint.api_route("GET", "/1.0/resources", extension="resources", target=True, response=Inventory)
 async def show_resources(request: ApiRequest) -> Response:
-    """Get a member's CPU and memory resources."""
+    """Get a member's hardware: CPUs, memory, GPUs, network cards, disks, USB and PCI devices, and DMI data."""
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
-    chips = [
-        Socket(
-            cpu_socket.cores,
-            cpu_socket.threads,
-            cpu_socket.frequency,
-            cpu_socket.turbo,
-            name=cpu_socket.vendor,
-            vendor=cpu_socket.model,
-        )
-        for cpu_socket in hardware.sockets()
-    ]
-    cpu = Processors(chips, total=sum(chip.threads for chip in chips))
-    return sync(ServerResources(cpu, Memory(*hardware.memory_usage()), Resources(Space(0), Inodes(0, 0))))
+    return sync(await inventory.collect())
 
 
 async def _change(request: ApiRequest, replace: bool) -> Response:

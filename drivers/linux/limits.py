@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lxdnode.drivers.config import is_false, parse_integer, parse_size
-from lxdnode.drivers.linux import hardware
+from lxdnode.drivers.hardware import memory as host_memory
 from lxdnode.drivers.linux.cgroup import Layout, Setting
 
 Allowance = tuple[int, int] | int
@@ -145,7 +145,7 @@ def memory_size(limit: str) -> int | None:
     """
     if not limit:
         return None
-    return hardware.memory() * parse_integer(limit[:-1]) // 100 if limit.endswith("%") else parse_size(limit)
+    return host_memory.usable() * parse_integer(limit[:-1]) // 100 if limit.endswith("%") else parse_size(limit)
 
 
 def swappiness() -> int:

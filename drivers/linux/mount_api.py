@@ -4,6 +4,7 @@ A detached mount is represented by a file descriptor. Failures raise `OSError`.
 """
 
 import ctypes
+import errno
 import os
 
 _OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT, _MOUNT_SETATTR = 428, 429, 430, 431, 432, 442
@@ -79,6 +80,15 @@ def set_nosymfollow(tree: int, *, recursive: bool = False) -> None:
 def set_idmap(tree: int, namespace: int, *, recursive: bool = False) -> None:
     """Make a mount ID-mapped, using the user namespace descriptor `namespace`."""
     _mount_setattr(tree, recursive, _Attributes(set=_IDMAP, namespace=namespace))
+
+
+def has_mount_setattr() -> bool:
+    """Return whether the kernel has mount_setattr(2), which came with ID-mapped mounts in Linux 5.12."""
+    try:
+        _mount_setattr(-1, False, _Attributes(set=_READ_ONLY))
+    except OSError as error:
+        return error.errno != errno.ENOSYS
+    return True
 
 
 def _mount_setattr(tree: int, recursive: bool, attributes: _Attributes) -> None:

@@ -193,6 +193,10 @@ class InstanceDriver(DeviceRuleWriter, Protocol):
         """The version of the runtime. Empty until `run` has started."""
 
     @property
+    def features(self) -> Mapping[str, bool]:
+        """Whether the runtime has each of its optional features. Empty until `run` has started."""
+
+    @property
     def devices(self) -> DeviceDriver:
         """Device operations."""
 

@@ -4,17 +4,30 @@ import ipaddress
 import os
 import platform
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import psutil
 
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.linux import kernel_features
+from lxdnode.drivers.storage import registry
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.version import LXD_VERSION, VERSION
+
+
+def _os_release() -> dict[str, str]:
+    try:
+        return platform.freedesktop_os_release()
+    except OSError:
+        return {}
+
+
+def _supported_storage() -> list[dict[str, Any]]:
+    return [{"Name": one.name, "Version": one.version, "Remote": one.is_shared} for one in registry.installed()]
 
 
 @dataclass
@@ -25,6 +38,9 @@ class HostInfo:
     kernel_version: str = field(default_factory=platform.release)
     kernel_architecture: str = field(default_factory=platform.machine)
     architectures: list[str] = field(default_factory=host_architectures)
+    kernel_features: dict[str, bool] = field(default_factory=kernel_features.detect)
+    os_release: dict[str, str] = field(default_factory=_os_release)
+    supported_storage: list[dict[str, Any]] = field(default_factory=_supported_storage)
     pid: int = field(default_factory=os.getpid)
 
 
@@ -36,6 +52,7 @@ def environment(
     address: str,
     storage: Iterable[tuple[str, str]],
     liblxc: str,
+    lxc_features: Mapping[str, bool],
     excluded: str,
 ) -> dict[str, Any]:
     """Return the `environment` object of GET /1.0.
@@ -44,7 +61,8 @@ def environment(
         keypair: Key pair that the TLS listener presents.
         address: Value of core.https_address.
         storage: (driver, version) of each storage driver in use.
-        liblxc: Version of liblxc.
+        liblxc: Version of liblxc, or "" while the instance driver is not operational.
+        lxc_features: Whether liblxc has each optional feature.
         excluded: Why this server was excluded from its cluster, or "".
     """
     drivers = sorted(set(storage))
@@ -54,21 +72,33 @@ def environment(
         "architectures": facts.architectures,
         "certificate": keypair.certificate,
         "certificate_fingerprint": keypair.fingerprint,
-        "driver": "lxc",
+        "driver": "lxc" if liblxc else "",
         "driver_version": liblxc,
+        "firewall": "nftables",
         "kernel": facts.kernel,
         "kernel_architecture": facts.kernel_architecture,
+        "kernel_features": _as_strings(facts.kernel_features),
         "kernel_version": facts.kernel_version,
+        "lxc_features": _as_strings(lxc_features),
+        "os_name": facts.os_release.get("NAME", ""),
+        "os_version": facts.os_release.get("VERSION_ID", ""),
+        "project": "default",
         "server": "lxd",
+        "server_event_mode": "full-mesh",
         "server_pid": facts.pid,
         "server_version": LXD_VERSION,
         "lxd_node_version": VERSION,
         "lxd_node_excluded": excluded,
         "storage": " | ".join(name for name, _version in drivers),
+        "storage_supported_drivers": facts.supported_storage,
         "storage_version": " | ".join(version for _name, version in drivers),
         "server_clustered": clustered,
         "server_name": name_of(view, member) if clustered else socket.gethostname(),
     }
+
+
+def _as_strings(features: Mapping[str, bool]) -> dict[str, str]:
+    return {name: "true" if is_present else "false" for name, is_present in features.items()}
 
 
 def addresses_of(address: str) -> list[str]:

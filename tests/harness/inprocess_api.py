@@ -249,7 +249,9 @@ async def _start(
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),
-        containers=cast(Any, SimpleNamespace(runner=SimpleNamespace(driver=SimpleNamespace(version="5.0.2")))),
+        containers=cast(
+            Any, SimpleNamespace(runner=SimpleNamespace(driver=SimpleNamespace(version="5.0.2", features={})))
+        ),
         **dict.fromkeys(
             ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "unknown"),
             cast(Any, None),

@@ -26,7 +26,7 @@ from lxdnode.drivers.lxc.forkserver import attach_checks, reset_process
 
 # The binding exports its own `lxc_config_parse_arch`, with another signature. If liblxc 6 were loaded as the binding's
 # dependency, it would call that function and give each container an uninitialized personality(2).
-ctypes.CDLL("liblxc.so.1")
+_liblxc = ctypes.CDLL("liblxc.so.1")
 import _lxc as lxc  # noqa: E402
 
 TYPE_CHECKING = False
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     Request = dict[str, Any]
-    Answer = Callable[..., None]
+    Reply = Callable[..., None]
 
 MAX_DESCRIPTORS = 5
 """Descriptors per request: the channel, stdin, stdout, stderr and init's pidfd."""
@@ -122,7 +122,7 @@ def _serve(descriptors: Sequence[int]) -> bool:
     """Serve one request from the daemon, and return whether this worker process can be reused."""
     channel = socket.socket(fileno=descriptors[0])
 
-    def answer(name: str, value: object = "", *passed: int) -> None:
+    def reply(name: str, value: object = "", *passed: int) -> None:
         line = f"{name} {value}".replace("\n", " ").encode() + b"\n"
         fd_data = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in passed)
         channel.sendmsg([line], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fd_data)] if passed else [])
@@ -133,9 +133,9 @@ def _serve(descriptors: Sequence[int]) -> bool:
         reset_process.new_session_keyring()
         with open(descriptors[0], "rb", closefd=False) as file:
             request = msgpack.unpackb(file.read(), unicode_errors="surrogatepass") | {"channel": descriptors[0]}
-        _ACTIONS[request["action"]](request, descriptors[1:], answer)
+        _ACTIONS[request["action"]](request, descriptors[1:], reply)
     except BaseException as error:  # The daemon waits for a reply, whatever the error.
-        answer("error", f"{type(error).__name__}: {error}")
+        reply("error", f"{type(error).__name__}: {error}")
         return False
     channel.close()
     return request["action"] == "attach" and not _has_children()
@@ -157,31 +157,35 @@ def _container(request: Request) -> Any:
     return lxc.Container(request["name"], request["path"])
 
 
-def _start(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _start(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Start a container from its configuration file and reply with init's PID. Failure details are in its log."""
     _libc.lxd_node_guard_exec()
     container = _container(request)
     if not container.load_config(request["configuration"]):
-        response("error", f"liblxc rejected the configuration {request['configuration']}")
+        reply("error", f"liblxc rejected the configuration {request['configuration']}")
     elif not container.start():
-        response("error", "liblxc failed to start the container")
+        reply("error", "liblxc failed to start the container")
     else:
-        response("pid", container.init_pid)
+        reply("pid", container.init_pid)
 
 
-def _version(request: Request, descriptors: Sequence[int], response: Answer) -> None:
-    response("version", lxc.get_version())
+def _version(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
+    """Reply with liblxc's version, followed by those of the requested API extensions that it has."""
+    has_extension = _liblxc.lxc_has_api_extension
+    has_extension.restype = ctypes.c_bool
+    present = [name for name in request.get("extensions", ()) if has_extension(name.encode())]
+    reply("version", " ".join([lxc.get_version(), *present]))
 
 
-def _check(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _check(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Check whether liblxc can parse the configuration lines in the passed file."""
     if not lxc.Container("check", "/nowhere").load_config(f"/proc/self/fd/{descriptors[0]}"):
-        response("error", "liblxc rejected the configuration lines")
+        reply("error", "liblxc rejected the configuration lines")
     else:
-        response("done")
+        reply("done")
 
 
-def _attach(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _attach(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Run a command in a container. Reply with its PID and pidfd, and later with its wait status.
 
     An intermediate child in the container's cgroups starts it. When that child exits, the command is reparented to this
@@ -198,12 +202,12 @@ def _attach(request: Request, descriptors: Sequence[int], response: Answer) -> N
     os.close(reading)
     os.waitpid(child, 0)
     if not status.isdigit():
-        response("error", status or "the helper process that starts the command was killed")
+        reply("error", status or "the helper process that starts the command was killed")
         return
     pidfd = os.pidfd_open(int(status))
-    response("pid", status, pidfd)
+    reply("pid", status, pidfd)
     os.close(pidfd)
-    response("status", _wait_for_command(int(status)))
+    reply("status", _wait_for_command(int(status)))
 
 
 def _wait_for_command(command: int) -> int:
@@ -342,18 +346,18 @@ def _exec_command(request: Request) -> None:
         os._exit(status)
 
 
-def _console(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _console(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Open a container's console and reply with its PTY, which stays valid until the channel is closed."""
     container = _container(request)
     if not container.running:
-        response("error", "Container is not running")
+        reply("error", "Container is not running")
         return
     try:
         master = container.console_getfd(0)
     except ValueError:
-        response("error", "Cannot open the console: it is in use by another client")
+        reply("error", "Cannot open the console: it is in use by another client")
         return
-    response("terminal", "", master)
+    reply("terminal", "", master)
     poll = select.poll()
     poll.register(request["channel"], 0)  # Wait for a hang-up only. The channel is already at EOF.
     poll.poll()
@@ -374,45 +378,45 @@ def _release_console(master: int) -> None:
         os._exit(0)
 
 
-def _set_cgroup_item(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _set_cgroup_item(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Set a cgroup item of a running container, or its cgroup v2 equivalent, through liblxc."""
     signal.alarm(request["seconds"])  # After the timeout, the rule may no longer be wanted.
     if not _container(request).set_cgroup_item(request["file"], request["value"]):
-        response("error", f"liblxc failed to set {request['file']} to {request['value']}")
+        reply("error", f"liblxc failed to set {request['file']} to {request['value']}")
     else:
-        response("done")
+        reply("done")
 
 
-def _lock(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _lock(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Reply with a copy of the passed detached mount on which container root cannot clear flags like `ro`."""
     from lxdnode.drivers.lxc import locked_mounts  # Imported here because no other request needs it.
 
-    response("locked", "", locked_mounts.lock(descriptors[0], request["pid"]))
+    reply("locked", "", locked_mounts.lock(descriptors[0], request["pid"]))
 
 
-def _dump(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _dump(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     from lxdnode.drivers.lxc.criu import command as criu_command
 
-    criu_command.dump(request["arguments"], request["socket"], descriptors[0], lambda: response("dumped"))
-    response("done")
+    criu_command.dump(request["arguments"], request["socket"], descriptors[0], lambda: reply("dumped"))
+    reply("done")
 
 
-def _predump(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _predump(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     from lxdnode.drivers.lxc.criu import command as criu_command
 
     criu_command.predump(request["arguments"])
-    response("done")
+    reply("done")
 
 
-def _restore(request: Request, descriptors: Sequence[int], response: Answer) -> None:
+def _restore(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     from lxdnode.drivers.lxc.criu import command as criu_command
 
     keys = ("arguments", "state", "folder", "console", "owner", "ends", "alike", "script")
     criu_command.restore(*(request[key] for key in keys))
-    response("pid", _container(request).init_pid)
+    reply("pid", _container(request).init_pid)
 
 
-_ACTIONS: dict[str, Callable[[Request, Sequence[int], Answer], None]] = {
+_ACTIONS: dict[str, Callable[[Request, Sequence[int], Reply], None]] = {
     "version": _version,
     "start": _start,
     "check": _check,

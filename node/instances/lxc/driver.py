@@ -29,6 +29,11 @@ from lxdnode.node.instances.running.start_settings import cgroup_name
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 
+_FEATURES = """cgroup2 core_scheduling devpts_fd idmapped_mounts_v2 mount_injection_file network_gateway_device_route
+network_ipvlan network_l2proxy network_phys_macvlan_mtu network_veth_router pidfd seccomp_allow_deny_syntax
+seccomp_notify seccomp_proxy_send_notify_fd""".split()
+"""The API extensions of liblxc that LXD lists in `GET /1.0`."""
+
 
 class LxcDriver:
     """Implements `InstanceDriver` with liblxc and CRIU. Constructing it changes nothing on the host."""
@@ -39,6 +44,7 @@ class LxcDriver:
         self._runtime = Runtime(ForkServer(), cgroup.detect(), node.directory / "containers")
         self._lxcfs = LxcfsWatcher(node.directory)
         self.version = ""
+        self.features: dict[str, bool] = {}
         self.checkpoints = Checkpoints(node, storage, self._runtime)
         self.devices: DeviceManager
 
@@ -48,7 +54,8 @@ class LxcDriver:
         self._runtime.directory.mkdir(mode=0o711, exist_ok=True)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._runtime.spawner.run)
-            self.version = await self._runtime.spawner.request("version")
+            self.version, *present = (await self._runtime.spawner.request("version", extensions=_FEATURES)).split()
+            self.features = {name: name in present for name in _FEATURES}
             self.devices = DeviceManager(self._node.directory, self._storage, self._runtime, nursery, shift_volumes)
             await self._lxcfs.check()
             task_status.started()

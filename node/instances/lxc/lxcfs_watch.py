@@ -9,7 +9,8 @@ import trio
 from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices.registry import LXCFS
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.lxc import lxcfs, mounts
+from lxdnode.drivers.linux import lxcfs
+from lxdnode.drivers.lxc import mounts
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.node.instances.running.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths

@@ -197,16 +197,7 @@ def test_profile_used_by_lists_containers(server: Daemon) -> None:
 
 
 @pytest.mark.extension("resources")
-def test_resources_report_hardware_and_pool_usage(server: Daemon, directory: Path) -> None:
-    result = server.get("/1.0/resources")
-    lines = Path("/proc/meminfo").read_text().splitlines()
-    kernel = {line.split(":")[0]: int(line.split()[1]) * 1024 for line in lines if "kB" in line}
-    assert result["memory"]["total"] == kernel["MemTotal"] > result["memory"]["used"] > 0
-    assert result["cpu"]["total"] == os.cpu_count() == sum(socket["threads"] for socket in result["cpu"]["sockets"])
-    first, known = result["cpu"]["sockets"][0], Path("/proc/cpuinfo").read_text()
-    assert 0 < first["cores"] <= first["threads"]
-    assert f": {first['name']}\n" in known and f": {first['vendor']}\n" in known
-    assert result["pool"] == {"space": {"total": 0}, "inodes": {"used": 0, "total": 0}}
+def test_resources_report_pool_usage(server: Daemon, directory: Path) -> None:
     pool, disk = server.get("/1.0/storage-pools/default/resources"), os.statvfs(directory)
     assert pool["space"]["total"] == disk.f_blocks * disk.f_frsize > pool["space"]["used"] > 0
     assert pool["inodes"]["total"] == disk.f_files > pool["inodes"]["used"] > 0

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import hardware, idmap, limits
+from lxdnode.drivers.hardware import memory
+from lxdnode.drivers.linux import idmap, limits
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting, detect
 from lxdnode.drivers.linux.idmap import Entry, Range
 
@@ -96,7 +97,7 @@ def test_cpu_allowance_with_cgroup_v2() -> None:
 def test_memory_sizes_and_percentages() -> None:
     assert limits.memory_size("") is None
     assert limits.memory_size("64MiB") == 64 << 20
-    assert limits.memory_size("30%") == hardware.memory() * 30 // 100
+    assert limits.memory_size("30%") == memory.usable() * 30 // 100
 
 
 def test_memory_limits_with_cgroup_v1_and_v2() -> None:
