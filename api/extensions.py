@@ -144,6 +144,7 @@ ADDITIONAL = (
     Extension("resources_disk_address", "full"),
     Extension("server_instance_driver_operational", "full"),
     Extension("resources_gpu_usb", "full"),
+    Extension("warnings", "full"),
     # `lxc export --compression`: zstd takes a fraction of xz's time.
     Extension("backup_compression", "full"),
     Extension("backup_compression_algorithm", "full"),

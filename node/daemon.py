@@ -34,6 +34,8 @@ from lxdnode.node.cluster.raft_supervisor import RaftSupervisor, RaftTask
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, Unavailable, first_exception
+from lxdnode.node.health.findings import RunningDaemon
+from lxdnode.node.health.warnings import Warnings
 from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
@@ -205,6 +207,7 @@ class _Daemon:
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             departure=ClusterLeave(node, sessions, endpoints, resources),
             recovery=Recovery(node, sessions, resources),
+            warnings=Warnings(RunningDaemon(node, storage, containers.runner.range)),
             unknown=Orphans(node, resources),
         )
 
@@ -305,6 +308,7 @@ def _followers(parts: Services) -> tuple[RaftTask, ...]:
         partial(health.watch_presence, node),
         partial(resync.persist_membership, node.local_state),
         parts.endpoints.warn_about_expiry,
+        parts.warnings.run,
         parts.endpoints.rotate_shared_key,
         ReconcileLoop(parts.endpoints.reconcilers()).run,
         node.retry_queue.run,

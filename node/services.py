@@ -6,6 +6,7 @@ from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.orphans import Orphans
 from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.health.warnings import Warnings
 from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
@@ -43,4 +44,5 @@ class Services:
     cluster: Membership
     departure: ClusterLeave
     recovery: Recovery
+    warnings: Warnings
     unknown: Orphans

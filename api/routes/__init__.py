@@ -27,6 +27,7 @@ from lxdnode.api.routes import (
     storage_pools,
     storage_volume_snapshots,
     storage_volumes,
+    warnings,
 )
 
 BLUEPRINTS = (
@@ -48,6 +49,7 @@ BLUEPRINTS = (
     storage_volume_snapshots.blueprint,
     storage_volumes.blueprint,
     cluster.blueprint,
+    warnings.blueprint,
     internal.blueprint,
     internal_moves.blueprint,
     internal_recovery.blueprint,

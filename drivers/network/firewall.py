@@ -85,7 +85,7 @@ def _chain(head: str, rules: list[str]) -> Iterator[str]:
     yield "  }"
 
 
-def _versions(config: Mapping[str, str]) -> Iterator[int]:
+def ip_versions(config: Mapping[str, str]) -> Iterator[int]:
     """Yield the IP versions for which a network has an address."""
     return (version for version in (4, 6) if is_set(config, f"ipv{version}.address"))
 
@@ -96,7 +96,7 @@ def required_matches(network: str, config: Mapping[str, str], hook: str) -> Iter
     Args:
         hook: Netfilter hook: `input`, `output` or `forward`.
     """
-    for version in _versions(config):
+    for version in ip_versions(config):
         if is_false(config.get(f"ipv{version}.firewall")):
             continue
         if hook == "forward":
@@ -119,14 +119,14 @@ def _reject_rules(network: str, config: Mapping[str, str]) -> list[str]:
     """Return the rules that reject forwarded traffic if routing is disabled for a network."""
     return [
         f'meta nfproto ipv{version} {side} "{network}" reject'
-        for version in _versions(config)
+        for version in ip_versions(config)
         if is_false(config.get(f"ipv{version}.routing")) and not is_false(config.get(f"ipv{version}.firewall"))
         for side in ("iifname", "oifname")
     ]
 
 
 def _masquerade(network: str, config: Mapping[str, str], *, after: bool) -> Iterator[str]:
-    for version in _versions(config):
+    for version in ip_versions(config):
         is_after = config.get(f"ipv{version}.nat.order") == "after"
         if is_true(config.get(f"ipv{version}.nat")) and is_after == after:
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network

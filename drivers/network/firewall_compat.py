@@ -39,17 +39,28 @@ async def sync_rules(network: str, config: Mapping[str, str]) -> None:
         try:
             await run("nft", "-f", "-", stdin="\n".join([*removals, *additions, ""]).encode())
         except DriverError as error:
-            advice = _ADVICE.get(chain_id[1], f"accept traffic to and from {network} in chain {' '.join(chain_id)}")
-            raise DriverError(f"{error}. Allow the network manually: {advice.format(network=network)}") from None
+            raise DriverError(f"{error}. Allow the network manually: {_advice(network, chain_id)}") from None
 
 
 def has_rules(listing: Ruleset, network: str, config: Mapping[str, str]) -> bool:
-    """Return whether third-party firewall chains (Docker, ufw) have all the accept rules a network needs.
+    """Return whether third-party firewall chains (Docker, ufw) have all the accept rules a network needs."""
+    return not blocking_tables(listing, network, config)
+
+
+def blocking_tables(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[str, str]:
+    """Return the names of the tables that lack a network's accept rules, each with advice on how to allow it.
 
     Only the number of rules in each chain is compared.
     """
     wanted, present = _wanted(listing, network, config), _present(listing, network)
-    return all(len(present.get(chain_id, [])) == len(rules) for chain_id, rules in wanted.items())
+    closed = (chain_id for chain_id, rules in wanted.items() if len(present.get(chain_id, [])) != len(rules))
+    return {chain_id[1]: _advice(network, chain_id) for chain_id in closed}
+
+
+def _advice(network: str, chain_id: ChainId) -> str:
+    if command := _ADVICE.get(chain_id[1]):
+        return command.format(network=network)
+    return f"accept traffic to and from {network} in chain {' '.join(chain_id)}"
 
 
 def _present(listing: Ruleset, network: str) -> dict[ChainId, list[int]]:

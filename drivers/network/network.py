@@ -28,7 +28,7 @@ class Network:
     config: Mapping[str, str]
 
     @cached_property
-    def _effective_config(self) -> Mapping[str, str]:
+    def effective_config(self) -> Mapping[str, str]:
         """The network's configuration, with a fan translated to a standard bridge for this host.
 
         For a fan, the first access blocks and may raise `DriverError`.
@@ -53,15 +53,15 @@ class Network:
         Raises:
             DriverError: A step failed. Earlier steps are not rolled back, so the caller must stop the network.
         """
-        await trio.to_thread.run_sync(lambda: self._effective_config)
+        await trio.to_thread.run_sync(lambda: self.effective_config)
         await self._check_name_is_free()
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         await trio.to_thread.run_sync(self._release_ports)
-        if await trio.to_thread.run_sync(bridge.ensure, self.name, self._effective_config):
+        if await trio.to_thread.run_sync(bridge.ensure, self.name, self.effective_config):
             await dnsmasq.stop(self.directory)  # It is still bound to the old bridge.
-        await firewall.apply(self.name, self._effective_config)
-        if dnsmasq.is_needed(self._effective_config):
-            await dnsmasq.ensure(self.name, self.directory, self._effective_config)
+        await firewall.apply(self.name, self.effective_config)
+        if dnsmasq.is_needed(self.effective_config):
+            await dnsmasq.ensure(self.name, self.directory, self.effective_config)
             self.write_hosts(hosts)
         else:
             await dnsmasq.stop(self.directory)
@@ -72,12 +72,12 @@ class Network:
         Raises:
             DriverError: A firewall cannot be changed. The message says what to run.
         """
-        await firewall_compat.sync_rules(self.name, self._effective_config)
+        await firewall_compat.sync_rules(self.name, self.effective_config)
 
     @property
     def iptables_legacy_advice(self) -> str:
         """The commands that would stop iptables-legacy from blocking the network, or "" if it is not blocked."""
-        return iptables_legacy.suggested_commands(self.name, self._effective_config)
+        return iptables_legacy.suggested_commands(self.name, self.effective_config)
 
     def describe_drift(self, interfaces: Mapping[str, Interface], rules: Ruleset | None) -> str:
         """Describe how the network was broken externally since it was started, or return "" if it is intact.
@@ -85,17 +85,17 @@ class Network:
         Args:
             rules: The current nftables ruleset, or None to skip the firewall checks.
         """
-        if drift := bridge.describe_drift(self.name, self._effective_config, interfaces):
+        if drift := bridge.describe_drift(self.name, self.effective_config, interfaces):
             return drift
         if not self.is_dnsmasq_healthy:
             return "its dnsmasq has exited"
         if rules is None:
             return ""
-        if not firewall.is_complete(rules, self.name, self._effective_config):
+        if not firewall.is_complete(rules, self.name, self.effective_config):
             return "its firewall rules were removed"
         return (
             ""
-            if firewall_compat.has_rules(rules, self.name, self._effective_config)
+            if firewall_compat.has_rules(rules, self.name, self.effective_config)
             else "another firewall on this host blocks it"
         )
 
@@ -104,7 +104,7 @@ class Network:
 
         The previous list is kept in a file, because an earlier daemon process may have attached them.
         """
-        state_file, wanted = self.directory / "ports", bridge.external_interfaces(self._effective_config)
+        state_file, wanted = self.directory / "ports", bridge.external_interfaces(self.effective_config)
         before = state_file.read_text().split() if state_file.exists() else []
         if dropped := set(before) - set(wanted):
             bridge.release_ports(self.name, dropped)
@@ -116,22 +116,22 @@ class Network:
     @property
     def is_dnsmasq_healthy(self) -> bool:
         """Whether the network's dnsmasq is running or is not needed."""
-        return not dnsmasq.is_needed(self._effective_config) or dnsmasq.is_running(self.directory)
+        return not dnsmasq.is_needed(self.effective_config) or dnsmasq.is_running(self.directory)
 
     async def wait_for_dnsmasq_exit(self) -> None:
         """Wait until the network's dnsmasq is not running, for any reason. Waits forever if the network needs none."""
-        if not dnsmasq.is_needed(self._effective_config):
+        if not dnsmasq.is_needed(self.effective_config):
             await trio.sleep_forever()
         await dnsmasq.wait_for_exit(self.directory)
 
     @property
     def has_external(self) -> bool:
         """Whether the network has external interfaces configured."""
-        return bool(bridge.external_interfaces(self._effective_config))
+        return bool(bridge.external_interfaces(self.effective_config))
 
     async def attach_external_interfaces(self) -> None:
         """Attach the external interfaces that have appeared since the network was started."""
-        await trio.to_thread.run_sync(bridge.ensure_ports, self.name, self._effective_config)
+        await trio.to_thread.run_sync(bridge.ensure_ports, self.name, self.effective_config)
 
     async def stop(self) -> None:
         """Stop the network if it is running, and keep its files."""
@@ -153,21 +153,21 @@ class Network:
 
     def write_hosts(self, hosts: Iterable[StaticLease]) -> None:
         """Replace the network's static leases with `hosts`, if it has a dnsmasq."""
-        if dnsmasq.is_needed(self._effective_config):
-            dnsmasq.write_hosts(self.directory, self._effective_config, hosts)
+        if dnsmasq.is_needed(self.effective_config):
+            dnsmasq.write_hosts(self.directory, self.effective_config, hosts)
 
     def dhcp_server(self) -> DhcpServer:
         """Return the configuration and current leases of the network's DHCP server. Blocks."""
         has_leases = (self.directory / "dnsmasq.leases").exists()
-        return DhcpServer(self.name, self._effective_config, leases.read(self.directory) if has_leases else [])
+        return DhcpServer(self.name, self.effective_config, leases.read(self.directory) if has_leases else [])
 
     async def release_leases(self, hwaddrs: set[str]) -> None:
         """Release the dynamic leases of the given MAC addresses, freeing their addresses and DNS names immediately.
 
         dnsmasq keeps leases in memory, so it is restarted if any lease matches.
         """
-        if not dnsmasq.is_needed(self._effective_config) or not leases.has_lease(self.directory, hwaddrs):
+        if not dnsmasq.is_needed(self.effective_config) or not leases.has_lease(self.directory, hwaddrs):
             return
         await dnsmasq.stop(self.directory)
         leases.drop(self.directory, hwaddrs)
-        await dnsmasq.ensure(self.name, self.directory, self._effective_config)
+        await dnsmasq.ensure(self.name, self.directory, self.effective_config)

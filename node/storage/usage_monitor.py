@@ -13,7 +13,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
-_WARN_THRESHOLD, _CLEAR_THRESHOLD = 0.9, 0.85
+WARN_THRESHOLD, _CLEAR_THRESHOLD = 0.9, 0.85
 """Usage fractions at which a warning starts and ends. The gap keeps a pool near the threshold from flooding the log."""
 _POLL_INTERVAL = 60.0
 """Seconds between checks. There is no notification when a pool fills up."""
@@ -59,10 +59,10 @@ class UsageMonitor:
             logger.info("failed to read storage pool usage", pool=pool.pool, error=str(error))
             return known
         for gauge in gauges:
-            if gauge.fraction >= (_CLEAR_THRESHOLD if gauge.resource in known else _WARN_THRESHOLD):
+            if gauge.fraction >= (_CLEAR_THRESHOLD if gauge.resource in known else WARN_THRESHOLD):
                 current[gauge.resource] = gauge.warning(pool.pool)
-        for what in current.keys() - known.keys():
-            logger.warning(current[what], pool=pool.pool)
+        for resource in current.keys() - known.keys():
+            logger.warning(current[resource], pool=pool.pool)
         if known and not current:
             logger.warning("storage pool has enough free space again", pool=pool.pool)
         return current

@@ -253,7 +253,7 @@ async def _start(
             Any, SimpleNamespace(runner=SimpleNamespace(driver=SimpleNamespace(version="5.0.2", features={})))
         ),
         **dict.fromkeys(
-            ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "unknown"),
+            ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "warnings", "unknown"),
             cast(Any, None),
         ),
     )

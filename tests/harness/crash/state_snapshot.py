@@ -23,7 +23,7 @@ _RANDOM = (
     (re.compile(r"\b([0-9a-f]{2}:){5}[0-9a-f]{2}\b"), "MAC"),
     (re.compile(r"(lxd-node\.[\w.-]+)\.[0-9a-f]{8}\.\d+$"), r"\1.ID"),
 )
-_SKIPPED = ("raft", "logs", "history", "unix.socket", "networks")
+_SKIPPED = ("raft", "logs", "history", "unix.socket", "networks", "health")
 _VOLUMES = ("containers", "snapshots")
 _LIMITS = ("memory.max", "memory.limit_in_bytes", "pids.max")
 _GROUPS = Path("/sys/fs/cgroup")
@@ -105,7 +105,7 @@ def _files(directory: Path) -> Iterator[str]:
         links = [name for name in directories if (here / name).is_symlink()]
         for name in (*directories, *files):
             path = here / name
-            if path.match("devices/*/stopped"):
+            if path.match("devices/*/stopped") or path == directory / "health":
                 continue
             yield f"file {path.relative_to(directory)}" + (f" -> {path.readlink()}" if path.is_symlink() else "")
         passed = ("rootfs", *links, *(_SKIPPED if here == directory else ()))

@@ -143,7 +143,7 @@ class FakeServer:
 
         def plug(port: int, driver: str, kind: str, subclass: str, **files: object) -> str:
             files |= {"busnum": 2, "devnum": port + 1, "bDeviceClass": "00", "speed": 5000, "idVendor": "0bda"}
-            device = self._device(f"{hub}/2-{port}", "usb", **files)
+            device = self._device(f"{hub}/2-{port}", "usb", "usb", **files)
             interface = {"bInterfaceNumber": "00", "bInterfaceClass": kind, "bInterfaceSubClass": subclass}
             return self._device(f"{device}/2-{port}:1.0", "usb", driver, **interface)
 

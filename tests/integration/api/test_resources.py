@@ -11,6 +11,7 @@ import pytest
 
 from tests.harness.daemons import Cluster
 from tests.harness.fakes.sysfs import GIB, FakeServer
+from tests.harness.namespaces import run
 from tests.harness.servers import PREFIX
 
 stand_in = pytest.mark.stand_in("a sysfs tree")
@@ -49,6 +50,16 @@ def test_real_processors_and_memory(members: Cluster) -> None:
         f"CPU{'s' * (len(sockets) > 1)} ({platform.machine()}):"
         in members[1].lxc("info", "--resources").stdout.decode()
     )
+
+
+@pytest.mark.extension("api_os", "kernel_features", "lxc_features", "server_instance_driver_operational")
+def test_environment_describes_the_host(members: Cluster) -> None:
+    environment = members[2].get("/1.0?target=m1")["environment"]
+    assert f'NAME="{environment["os_name"]}"' in Path("/etc/os-release").read_text().splitlines()
+    assert (environment["driver"], environment["firewall"]) == ("lxc", "nftables")
+    assert run("lxc-start", "--version").strip() == environment["driver_version"]
+    # Every supported kernel and liblxc has these.
+    assert environment["kernel_features"]["idmapped_mounts"] == environment["lxc_features"]["pidfd"] == "true"
 
 
 @stand_in

@@ -1,0 +1,87 @@
+"""The /1.0/warnings endpoints, and the report for `lxd-node doctor`. Any member serves the whole cluster's warnings."""
+
+import msgspec
+from quart.wrappers import Response
+
+from lxdnode.api.filtering import apply_filter
+from lxdnode.api.forward import OnOtherMember, forward
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import empty, sync
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.errors import Forbidden, Invalid, NotFound
+from lxdnode.node.health.findings import Report
+from lxdnode.raft.fsm.transaction import Event
+
+blueprint = ApiBlueprint("warnings", __name__)
+
+
+class WarningPut(msgspec.Struct):
+    """Request to set a warning's status to `acknowledged` or `new`."""
+
+    status: str = ""
+
+
+@blueprint.api_route("GET", "/1.0/warnings", extension="warnings")
+async def list_warnings(request: ApiRequest) -> Response:
+    """Run the health checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
+    service = request.services.warnings
+    warnings = await (service.list_all() if request.caller.member is None else service.list_local())
+    warnings = await apply_filter(request.query.get("filter", ""), ((one, one) for one in warnings))
+    return sync(warnings if request.recursion else [f"/1.0/warnings/{one['uuid']}" for one in warnings])
+
+
+@blueprint.api_route("GET", "/1.0/warnings/<uuid>", extension="warnings")
+async def show_warning(request: ApiRequest) -> Response:
+    """Get a warning as of its member's last check."""
+    return sync(request.services.warnings.render(await _local_id(request)))
+
+
+@blueprint.api_route("PUT", "/1.0/warnings/<uuid>", extension="warnings", body=WarningPut)
+@blueprint.api_route("PATCH", "/1.0/warnings/<uuid>", extension="warnings", body=WarningPut)
+async def update_warning(request: ApiRequest) -> Response:
+    """Acknowledge a warning, or mark it as new again."""
+    status = (await request.json(WarningPut)).status
+    if status == "resolved":
+        raise Forbidden(
+            'Status may only be set to "acknowledged" or "new": a warning is resolved when its cause is gone'
+        )
+    if status not in ("acknowledged", "new"):
+        raise Invalid(f'Invalid warning status "{status}": use "acknowledged" or "new"')
+    await request.services.warnings.set_status(await _local_id(request), "new" if status == "new" else "acknowledged")
+    _publish(request, "warning-reset" if status == "new" else "warning-acknowledged")
+    return empty()
+
+
+@blueprint.api_route("DELETE", "/1.0/warnings/<uuid>", extension="warnings")
+async def delete_warning(request: ApiRequest) -> Response:
+    """Delete a warning. It returns when its problem recurs or its member's daemon restarts."""
+    await request.services.warnings.delete(await _local_id(request))
+    _publish(request, "warning-deleted")
+    return empty()
+
+
+@blueprint.api_route("GET", "/internal/doctor", target=True, response=Report)
+async def run_doctor(request: ApiRequest) -> Response:
+    """Run the health checks on a member and get the findings. Works without quorum."""
+    if (target := request.other_target(request.node.store.view())) is not None:
+        return forward(request, target)
+    return sync(await request.services.warnings.check())
+
+
+async def _local_id(request: ApiRequest) -> str:
+    """Return the UUID in the request's path if this member has that warning.
+
+    Raises:
+        OnOtherMember: Another member has it.
+        NotFound: No reachable member has it.
+    """
+    id, warnings = request.arguments["uuid"], request.services.warnings
+    if id in warnings:
+        return id
+    if request.caller.member is not None:
+        raise NotFound("Warning not found")
+    raise OnOtherMember(await warnings.find_owner(id))
+
+
+def _publish(request: ApiRequest, action: str) -> None:
+    request.services.events.request_served(Event(action, request.path, {}, requestor=request.caller.requestor))

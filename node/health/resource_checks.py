@@ -1,0 +1,134 @@
+"""Health checks of this member's disks, storage pools and networks."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.config import is_false
+from lxdnode.drivers.hardware.sysfs import text
+from lxdnode.drivers.network import firewall, firewall_compat
+from lxdnode.drivers.network.network import Network as Bridge
+from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.drivers.storage.usage import of_file_system
+from lxdnode.node.health.findings import Context, Finding, Skip
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
+
+_FULL = 0.99
+_FORWARDING = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
+
+
+async def check_disk_space(context: Context) -> list[Finding]:
+    """Check the free space and inodes of the file system that holds the database."""
+    path = next(path for path in (context.directory, *context.directory.absolute().parents) if path.exists())
+    return [
+        Finding(
+            "Low disk space",
+            "high" if gauge.fraction >= _FULL else "moderate",
+            f"The file system of {context.directory} has used {gauge.fraction:.0%} of its {gauge.resource}. When it is "
+            "full, this member cannot store changes",
+            "Delete unused images, backups or other files from it, or enlarge it",
+            gauge.resource,
+        )
+        for gauge in await of_file_system(path)
+        if gauge.fraction >= WARN_THRESHOLD
+    ]
+
+
+async def check_pools(context: Context) -> list[Finding]:
+    """Check that the storage pools are available and have free space. Without a daemon, they need not be mounted."""
+    findings: list[Finding] = []
+    for _id, pool in context.view.all(POOLS):
+        state, url = pool.member_state(context.member), f"/1.0/storage-pools/{pool.name}"
+        failure = state.reason
+        if state.state == "created":
+            driver = find_driver(pool.driver)(context.directory, pool.name, pool.config_for(context.member))
+            if driver.is_mounted:
+                failure = await driver.describe_failure()
+                findings += await _pool_space(driver, url)
+            elif context.daemon and context.daemon.node.ready.is_set() and pool.phase == "created":
+                failure = failure or "it is not mounted"
+        if failure:
+            message = f'Storage pool "{pool.name}" is unavailable: {failure}'
+            remedy = "Repair the pool's source and restart lxd-node, or delete the pool"
+            findings.append(Finding("Storage pool unavailable", "high", message, remedy, pool.name, url))
+    return findings
+
+
+async def _pool_space(driver: Driver, url: str) -> list[Finding]:
+    return [
+        Finding(
+            "Storage pool is nearly full",
+            "high" if gauge.fraction >= _FULL else "moderate",
+            f'Storage pool "{driver.pool}" has used {min(gauge.fraction, 1):.0%} of its {gauge.resource}',
+            gauge.advice[:1].upper() + gauge.advice[1:],
+            f"{driver.pool}: {gauge.resource}",
+            url,
+        )
+        for gauge in await driver.gauges() + await driver.backing_file_gauges()
+        if gauge.fraction >= WARN_THRESHOLD
+    ]
+
+
+async def check_orphans(context: Context) -> list[Finding]:
+    """Check for volumes that have no database record."""
+    daemon = context.require_daemon()
+    if not daemon.node.ready.is_set():
+        raise Skip("the daemon is starting")
+    orphans = await daemon.storage.local_orphans(context.view)
+    if orphans and daemon.node.locks.is_any_object_held:  # A volume that is being renamed has no record yet.
+        raise Skip("containers or volumes are being changed")
+    return [
+        Finding(
+            "Orphaned volume",
+            "low",
+            f"Volume {name} uses space on this member but is not in the database",
+            f"Recover it with: lxd-node adopt {name}, or delete it with: lxd-node forget {name}",
+            name,
+            f"/1.0/storage-pools/{pool}",
+        )
+        for pool, volume in orphans
+        for name in [f"{pool}/{volume.path}"]
+    ]
+
+
+async def check_networks(context: Context) -> list[Finding]:
+    """Check that the managed networks are up, and that the host forwards their traffic."""
+    findings, bridges = [], []
+    for _id, network in context.view.all(NETWORKS):
+        state = network.member_state(context.member)
+        if state.reason:
+            message = f'Network "{network.name}" is unavailable: {state.reason}'
+            remedy = "Remove the cause, or change or delete the network"
+            url = f"/1.0/networks/{network.name}"
+            findings.append(Finding("Network unavailable", "high", message, remedy, network.name, url))
+        elif state.state == "created":
+            bridges.append(Bridge(context.directory, network.name, network.config_for(context.member)))
+    rules = await firewall.read() if bridges else []
+    return findings + await trio.to_thread.run_sync(lambda: [one for each in bridges for one in _blockers(each, rules)])
+
+
+def _blockers(bridge: Bridge, rules: firewall.Ruleset) -> Iterator[Finding]:
+    """Yield a finding for each setting of the host that blocks a network's traffic."""
+    name, config = bridge.name, bridge.effective_config
+
+    def blocked(culprit: str, remedy: str) -> Finding:
+        message = f'Traffic of network "{name}" is blocked by {culprit}'
+        return Finding(
+            "Network traffic is blocked", "high", message, remedy, f"{name}: {culprit}", f"/1.0/networks/{name}"
+        )
+
+    if not Path("/sys/class/net", name).exists():  # The network is stopped, and starting it opens what it can.
+        return
+    for table, command in firewall_compat.blocking_tables(rules, name, config).items():
+        yield blocked(f'nftables table "{table}"', f"Start lxd-node if it is stopped, or else: {command}")
+    if command := bridge.iptables_legacy_advice:
+        yield blocked("iptables-legacy rules, such as Docker's", f"Run: {command}")
+    for version in firewall.ip_versions(config):
+        sysctl = _FORWARDING[version]
+        is_off = text(Path("/proc/sys", *sysctl.split("."))) == "0"
+        if is_off and not is_false(config.get(f"ipv{version}.routing")):
+            yield blocked(f"{sysctl}=0", f"Run: sysctl -w {sysctl}=1, and remove the setting from /etc/sysctl.d")
