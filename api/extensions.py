@@ -190,6 +190,7 @@ ADDITIONAL = (
     Extension("metrics", "full"),
     Extension("metrics_cpu_seconds", "full"),
     Extension("metrics_authentication", "full"),
+    Extension("metadata_configuration", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -31,6 +31,20 @@ _BITS = (
 )
 
 
+_TYPES: dict[Check, str] = {}
+_CHOICES: dict[Check, tuple[str, ...]] = {}
+
+
+def accepts(value_type: str) -> Callable[[Check], Check]:
+    """Declare the type of the values that the decorated validator accepts, for the reference. The default is string."""
+
+    def declare(check: Check) -> Check:
+        _TYPES[check] = value_type
+        return check
+
+    return declare
+
+
 def is_true(value: str | None) -> bool:
     """Return whether a boolean configuration value is true. An unset value is not."""
     return (value or "").lower() in _TRUE
@@ -94,17 +108,20 @@ def anything(value: str) -> None:
     """Accept any string as a configuration value."""
 
 
+@accepts("bool")
 def boolean(value: str) -> None:
     """Validate a boolean: true, false, yes, no, 1, 0, on or off, in any case."""
     if value and value.lower() not in _TRUE | _FALSE:
         raise ValueError(f"Invalid value for a boolean: {value}")
 
 
+@accepts("integer")
 def integer(value: str) -> None:
     """Validate a signed 64-bit integer."""
     parse_integer(value)
 
 
+@accepts("integer")
 def uint32(value: str) -> None:
     """Validate an integer from 0 to 4294967295."""
     if value and (not value.isascii() or not value.isdigit()):
@@ -113,6 +130,7 @@ def uint32(value: str) -> None:
         raise ValueError(f"Invalid value for uint32: {value}: value out of range")
 
 
+@accepts("integer")
 def priority(value: str) -> None:
     """Validate a priority from 0 to 10."""
     if value == "":
@@ -159,9 +177,11 @@ def one_of(*choices: str) -> Check:
         if value and value not in choices:
             raise ValueError(f"Invalid value: {value} (not one of [{' '.join(choices)}])")
 
+    _CHOICES[check] = choices
     return check
 
 
+@accepts("integer")
 def port(value: str) -> None:
     """Validate a port number from 1 to 65535."""
     if value and not (value.isascii() and value.isdigit() and len(value) < 10 and 1 <= int(value) <= 65535):
@@ -187,6 +207,7 @@ def mac_address(value: str) -> None:
 def between(name: str, minimum: int, maximum: int) -> Check:
     """Return a validator for an integer range. `name`, such as "MTU", appears in its error messages."""
 
+    @accepts("integer")
     def check(value: str) -> None:
         if value and not re.fullmatch("[0-9]{1,9}", value):
             raise ValueError(f'Invalid {name} "{value}"')
@@ -271,6 +292,8 @@ class Key:
         live: Whether a change takes effect without a restart.
         member: Whether the value is specific to each cluster member.
         extension: API extension that introduced the key.
+        doc: Description for the reference.
+        type: Type of the value for the reference, if `kind` does not declare it.
     """
 
     name: str
@@ -280,6 +303,17 @@ class Key:
     member: bool = False
     extension: str | None = None
     doc: str = ""
+    type: str = ""
+
+    @property
+    def value_type(self) -> str:
+        """The type of the value, as LXD's documentation names it: string, bool or integer."""
+        return self.type or _TYPES.get(self.kind, "string")
+
+    @property
+    def choices(self) -> tuple[str, ...]:
+        """The only valid values, or () if they are not a fixed list."""
+        return _CHOICES.get(self.kind, ())
 
     def matches(self, name: str) -> bool:
         """Return whether the key `name` matches this declaration, including wildcards."""

@@ -4,6 +4,7 @@ from typing import Any
 
 from quart.wrappers import Response
 
+from lxdnode.api import config_metadata
 from lxdnode.api.extensions import ADVERTISED
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
@@ -61,6 +62,12 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
         services.containers.runner.driver.features,
         node.store.exclusion_reason,
     )
+
+
+@blueprint.api_route("GET", "/1.0/metadata/configuration", extension="metadata_configuration")
+async def show_configuration_metadata(request: ApiRequest) -> Response:
+    """Get the type, default and description of every configuration key."""
+    return sync(config_metadata.describe_all())
 
 
 @blueprint.api_route("PUT", "/1.0", target=True, body=ServerPut, idempotent=True)

@@ -122,7 +122,7 @@ class DeviceType:
         """The configuration keys of this device type, including `type`."""
         return Table(
             f"Invalid device configuration key for {self.name}: {{key}}",
-            (Key("type"), Key("user.*", live=True), *self.keys),
+            (Key("type", doc="The device type"), Key("user.*", live=True, doc="Free text"), *self.keys),
         )
 
     def is_live(self, name: str) -> bool:

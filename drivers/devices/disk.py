@@ -162,11 +162,17 @@ DISK = DeviceType(
         Key("source", doc="Path on the host, or volume name if `pool` is set"),
         Key("pool", extension="storage", doc="Storage pool that holds the volume"),
         Key("size", size, live=True, doc="Quota of the root disk"),
-        Key("readonly", boolean, "false"),
+        Key("readonly", boolean, "false", doc="Whether to mount read-only"),
         Key("optional", boolean, "false", doc="Whether the source may be missing"),
         Key("required", boolean, "true", doc="Whether the source must exist; the inverse of `optional`"),
         Key("recursive", boolean, "false", doc="Whether to also mount the mounts below the source"),
-        Key("propagation", propagation, "private", extension="container_mount_propagation"),
+        Key(
+            "propagation",
+            propagation,
+            "private",
+            extension="container_mount_propagation",
+            doc="Mount propagation, such as `private`, `shared` or `rslave`",
+        ),
         *(
             Key(name, live=True, doc="For virtual machines only; LXD ignores it for containers too")
             for name in ("boot.priority", "size.state", "io.cache", "io.bus")

@@ -69,6 +69,6 @@ _KEYS = (
     Key("parent", doc="Name of the host interface"),
     Key("name", doc="Name inside the container"),
     Key("hwaddr", doc="Hardware address: all 20 bytes or the last 8"),
-    Key("mtu"),
+    Key("mtu", doc="MTU of the interface", type="integer"),
 )
 INFINIBAND = DeviceType("infiniband", _KEYS, _check, _start)

@@ -18,7 +18,11 @@ from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Pa
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import to_host
 
-OWNER_KEYS = (Key("uid", default="0"), Key("gid", default="0"), Key("mode", default="0660"))
+OWNER_KEYS = (
+    Key("uid", default="0", doc="Owner of the device node in the container", type="integer"),
+    Key("gid", default="0", doc="Group of the device node in the container", type="integer"),
+    Key("mode", default="0660", doc="Octal permissions of the device node"),
+)
 _LARGEST_NUMBER = 2**31 - 1
 _KINDS = {"unix-char": (stat.S_IFCHR, "c", "character"), "unix-block": (stat.S_IFBLK, "b", "block")}
 
@@ -185,8 +189,8 @@ def parse_mode(value: str, path: str) -> int:
 _KEYS = (
     Key("source", extension="unix_device_rename", doc="Path of the device node on the host"),
     Key("path", doc="Path of the device node inside the container"),
-    Key("major"),
-    Key("minor"),
+    Key("major", doc="Major number; by default that of the host's node", type="integer"),
+    Key("minor", doc="Minor number; by default that of the host's node", type="integer"),
     *OWNER_KEYS,
     Key(
         "required",

@@ -87,7 +87,7 @@ NETWORK = Table(
             doc="Host interface for multicast VXLAN."),
         Key("tunnel.*.id", integer, default="1", doc="VXLAN network identifier."),
         Key("tunnel.*.port", port, default="0", doc="UDP port of the VXLAN tunnel."),
-        Key("user.*", live=True, doc="Anything."),
+        Key("user.*", live=True, doc="Free text."),
     ],
 )  # fmt: skip
 

@@ -90,7 +90,8 @@ POOL = Table(
         Key("ceph.cluster_name", default="ceph", extension="storage_driver_ceph", doc="Name of the Ceph cluster."),
         Key("ceph.osd.force_reuse", boolean, extension="storage_ceph_force_osd_reuse",
             doc="Whether to use an OSD pool that another server has claimed."),
-        Key("ceph.osd.pg_num", size, default="32", extension="storage_driver_ceph", doc=("Number of "
+        Key("ceph.osd.pg_num", size, default="32", type="integer",
+            extension="storage_driver_ceph", doc=("Number of "
         "placement groups of "
         "the OSD pool.")),
         Key("ceph.osd.pool_name", extension="storage_driver_ceph", doc=("Name of the OSD pool; defaults to the storage "
@@ -116,7 +117,7 @@ POOL = Table(
         Key("zfs.clone_copy", boolean, default="true", live=True, extension="storage_zfs_clone_copy",
             doc="Whether to use ZFS clones instead of full copies."),
         Key("zfs.pool_name", member=True, doc="Name of the zpool or dataset; defaults to the storage pool's name."),
-        Key("user.*", live=True, doc="Anything."),
+        Key("user.*", live=True, doc="Free text."),
     ],
 )  # fmt: skip
 
@@ -149,7 +150,7 @@ VOLUME = Table(
         Key("zfs.use_refquota", boolean, live=True, doc="Whether the quota excludes snapshots (refquota)."),
         Key(LAST_MAP, id_map, doc="ID map by which the files are shifted on disk, as JSON."),
         Key(NEXT_MAP, id_map, doc="ID map requested by the container that last used the volume."),
-        Key("user.*", live=True, doc="Anything."),
+        Key("user.*", live=True, doc="Free text."),
     ],
 )
 

@@ -7,10 +7,11 @@ import secrets
 from collections.abc import Callable, Mapping
 from urllib.parse import urlsplit
 
-from lxdnode.drivers.config import Key, Table, boolean, is_true, parse_integer
+from lxdnode.drivers.config import Key, Table, accepts, boolean, is_true, parse_integer
 from lxdnode.drivers.images import compressors
 
 
+@accepts("bool")
 def _boolean(value: str) -> None:
     try:
         boolean(value)
@@ -18,6 +19,7 @@ def _boolean(value: str) -> None:
         raise ValueError("invalid boolean") from None
 
 
+@accepts("integer")
 def _integer(value: str) -> None:
     try:
         parse_integer(value)
@@ -25,6 +27,7 @@ def _integer(value: str) -> None:
         raise ValueError("invalid integer") from None
 
 
+@accepts("integer")
 def _threshold(value: str) -> None:
     _integer(value)
     # LXD's heartbeat interval is 4 s, and clients expect this limit.
@@ -32,18 +35,21 @@ def _threshold(value: str) -> None:
         raise ValueError("value must be greater than '4'")
 
 
+@accepts("integer")
 def _days(value: str) -> None:
     _integer(value)
     if value and int(value) < 0:
         raise ValueError("value must not be negative")
 
 
+@accepts("integer")
 def _voters(value: str) -> None:
     _integer(value)
     if value and int(value) not in (1, 3, 5, 7):
         raise ValueError("value must be one of 1, 3, 5, 7")
 
 
+@accepts("integer")
 def _seconds(value: str) -> None:
     _integer(value)
     if value and int(value) <= 0:
@@ -163,7 +169,14 @@ SERVER_KEYS = Table(
             live=True,
             doc="Hours to keep a moved btrfs container's data on its old member for incremental moves; 0 disables this",
         ),
-        Key("cluster.offline_threshold", _threshold, "20", live=True, extension="clustering"),
+        Key(
+            "cluster.offline_threshold",
+            _threshold,
+            "20",
+            live=True,
+            extension="clustering",
+            doc="Seconds without a heartbeat after which a member counts as offline",
+        ),
         Key(
             "core.debug_address",
             live=True,
@@ -172,10 +185,21 @@ SERVER_KEYS = Table(
             doc="host[:port] of the debug server, which has no authentication; the host defaults to 127.0.0.1",
         ),
         Key("core.https_address", live=True, member=True, doc="host[:port] on which the HTTPS API listens"),
-        Key("core.https_allowed_credentials", _boolean, "false", live=True, extension="https_allowed_credentials"),
-        Key("core.https_allowed_headers", live=True),
-        Key("core.https_allowed_methods", live=True),
-        Key("core.https_allowed_origin", live=True),
+        Key(
+            "core.https_allowed_credentials",
+            _boolean,
+            "false",
+            live=True,
+            extension="https_allowed_credentials",
+            doc="Whether to send the header Access-Control-Allow-Credentials",
+        ),
+        Key("core.https_allowed_headers", live=True, doc="Value of the header Access-Control-Allow-Headers"),
+        Key("core.https_allowed_methods", live=True, doc="Value of the header Access-Control-Allow-Methods"),
+        Key(
+            "core.https_allowed_origin",
+            live=True,
+            doc="Origin whose web pages may use the API (Access-Control-Allow-Origin)",
+        ),
         Key(
             "core.macaroon.endpoint",
             _server,
@@ -198,11 +222,17 @@ SERVER_KEYS = Table(
             extension="metrics_authentication",
             doc="Whether reading the metrics requires a certificate from the trust store",
         ),
-        Key("core.proxy_http", live=True),
-        Key("core.proxy_https", live=True),
-        Key("core.proxy_ignore_hosts", live=True),
+        Key("core.proxy_http", live=True, doc="Proxy for outgoing HTTP requests"),
+        Key("core.proxy_https", live=True, doc="Proxy for outgoing HTTPS requests, such as image downloads"),
+        Key("core.proxy_ignore_hosts", live=True, doc="Comma-separated hosts that are reached without a proxy"),
         Key("core.trust_password", live=True, doc="Password that lets a client add its certificate to the trust store"),
-        Key("images.auto_update_cached", _boolean, "true", live=True),
+        Key(
+            "images.auto_update_cached",
+            _boolean,
+            "true",
+            live=True,
+            doc="Whether images that were downloaded for a launch are updated automatically",
+        ),
         Key(
             "images.auto_update_interval",
             _integer,
@@ -210,7 +240,14 @@ SERVER_KEYS = Table(
             live=True,
             doc="Hours between checks for image updates; 0 disables them",
         ),
-        Key("images.compression_algorithm", _compressor, "gzip", live=True, extension="image_compression_algorithm"),
+        Key(
+            "images.compression_algorithm",
+            _compressor,
+            "gzip",
+            live=True,
+            extension="image_compression_algorithm",
+            doc="Compressor for published images, or `none`",
+        ),
         Key(
             "images.remote_cache_expiry",
             _integer,
@@ -233,7 +270,10 @@ SERVER_KEYS = Table(
             extension="maas_network",
             doc="Name of this member in MAAS, if different from the host name",
         ),
-        *(Key(f"storage.{name}", _deprecated(default), default) for name, default in _DEPRECATED.items()),
+        *(
+            Key(f"storage.{name}", _deprecated(default), default, doc="Obsolete: configure the storage pool instead")
+            for name, default in _DEPRECATED.items()
+        ),
     ],
 )
 BOOLEAN_KEYS = frozenset(

@@ -351,3 +351,29 @@ def test_state_survives_daemon_crash(server: Daemon) -> None:
     assert "/1.0/profiles/durable" in server.get("/1.0/profiles")
     assert server.get("/1.0/profiles/default")["devices"] == PROFILE["devices"]
     within(5, "TLS is served again", lambda: curl(server, f"https://{server.address}/1.0")[0] == 200)
+
+
+@pytest.mark.extension("metadata_configuration")
+def test_configuration_metadata_describes_accepted_keys(server: Daemon) -> None:
+    configs = server.get("/1.0/metadata/configuration")["configs"]
+
+    def keys(entity: str, group: str) -> dict[str, dict[str, str]]:
+        return {name: fields for entry in configs[entity][group]["keys"] for name, fields in entry.items()}
+
+    limits = keys("instance", "limits")
+    assert limits["limits.memory.enforce"] == {
+        "type": "string",
+        "defaultdesc": "`hard`",
+        "shortdesc": "Whether the limit is strict",
+        "longdesc": "Possible values are `soft`, `hard`.",
+        "liveupdate": "yes",
+    }
+    assert keys("server", "core")["core.https_address"]["scope"] == "local"
+    assert keys("device-nic", "device-conf")["mtu"]["type"] == "integer"
+    samples = {"bool": "true", "integer": "1"}
+    typed = {name: samples[fields["type"]] for name, fields in limits.items() if fields["type"] in samples}
+    assert len(set(typed.values())) == 2
+    server.post("/1.0/profiles", {"name": "described", "config": typed})
+    for name in typed:
+        assert server.request("PATCH", "/1.0/profiles/described", {"config": {name: "text"}})[0] == 400
+    server.delete("/1.0/profiles/described")

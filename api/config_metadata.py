@@ -1,0 +1,63 @@
+"""Describe all configuration keys, for GET /1.0/metadata/configuration and for the manual."""
+
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from lxdnode.drivers.config import Key, Table
+from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.drivers.network.keys import NETWORK
+from lxdnode.drivers.storage.keys import POOL, VOLUME
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.settings.keys import SERVER_KEYS
+
+
+@dataclass(frozen=True)
+class Entity:
+    """A type of object that has configuration keys.
+
+    Attributes:
+        group: LXD's name for the group of its keys, or "" to group them by their first component.
+    """
+
+    name: str
+    title: str
+    keys: Table
+    group: str = ""
+
+
+ENTITIES = (
+    Entity("server", "Server", SERVER_KEYS),
+    Entity("instance", "Containers and profiles", CONTAINER_KEYS),
+    *(Entity(f"device-{name}", f"Device: {name}", kind.table, "device-conf") for name, kind in DEVICE_TYPES.items()),
+    Entity("network-bridge", "Networks", NETWORK, "network-conf"),
+    Entity("storage-pool", "Storage pools", POOL, "pool-conf"),
+    Entity("storage-volume", "Storage volumes", VOLUME, "volume-conf"),
+)
+
+
+def describe_key(entity: Entity, key: Key) -> dict[str, str]:
+    """Return the description of a key in LXD's format, without empty fields."""
+    choices = ", ".join(f"`{choice}`" for choice in key.choices)
+    fields = {
+        "type": key.value_type,
+        "defaultdesc": key.default and f"`{key.default}`",
+        "shortdesc": key.doc.removesuffix("."),
+        "longdesc": choices and f"Possible values are {choices}.",
+        "scope": "local" if key.member else "global" if entity.keys in (SERVER_KEYS, NETWORK, POOL) else "",
+        # Other objects do not restart, and a device is removed and added again if it cannot be updated in place.
+        "liveupdate": ("yes" if key.live else "no") if entity.keys is CONTAINER_KEYS else "",
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+@cache
+def describe_all() -> dict[str, Any]:
+    """Return all keys in LXD's format: `configs.ENTITY.GROUP.keys` is a list of objects with one key each."""
+    configs: dict[str, Any] = {}
+    for entity in ENTITIES:
+        groups = configs.setdefault(entity.name, {})
+        for key in sorted(entity.keys, key=lambda key: key.name):
+            group = groups.setdefault(entity.group or key.name.partition(".")[0], {"keys": []})
+            group["keys"].append({key.name: describe_key(entity, key)})
+    return {"configs": configs}
