@@ -25,8 +25,8 @@ class SimplestreamsRemote:
         site.files |= dict(zip(self.paths, halves, strict=True))
         combined = {"squashfs": "combined_squashfs_sha256", "root.tar.xz": "combined_rootxz_sha256"}[kind]
         items = {
-            "meta": {**_item("lxd.tar.xz", "images/lxd.tar.xz", halves[0]), combined: self.fingerprint},
-            "root": _item(kind, "images/rootfs", halves[1]),
+            "meta": {**item("lxd.tar.xz", "images/lxd.tar.xz", halves[0]), combined: self.fingerprint},
+            "root": item(kind, "images/rootfs", halves[1]),
         }
         product = {
             "aliases": "bb/3.8,bb", "arch": "amd64", "os": "Busybox", "release": "3.8", "release_title": "3.8",
@@ -42,5 +42,6 @@ class SimplestreamsRemote:
         return {"type": "image", "server": self.url, "protocol": "simplestreams", **more}
 
 
-def _item(kind: str, path: str, content: bytes) -> dict[str, Any]:
+def item(kind: str, path: str, content: bytes) -> dict[str, Any]:
+    """Return the entry of an index for one file of an image."""
     return {"ftype": kind, "path": path, "size": len(content), "sha256": hashlib.sha256(content).hexdigest()}

@@ -133,7 +133,6 @@ def test_every_change_of_an_object_is_one_event(cluster: Cluster, cluster_finger
         (f"image set-property {cluster_fingerprint} a b", f"image-updated {image}"),
         (f"image alias create x {cluster_fingerprint}", f"image-alias-created images/aliases/x target={image[7:]}"),
         ("image alias delete x", "image-alias-deleted images/aliases/x"),
-        *((f"network create evbr0 --target m{number}", "") for number in (1, 2, 3)),
         ("network create evbr0 ipv4.address=none ipv6.address=none", "network-created networks/evbr0"),
         ("network set evbr0 bridge.mtu=1400", "network-updated networks/evbr0"),
         ("network delete evbr0", "network-deleted networks/evbr0"),

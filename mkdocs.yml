@@ -1,0 +1,47 @@
+# `.venv/bin/mkdocs serve` shows the manual, and `.venv/bin/mkdocs build` writes it to build/manual.
+site_name: lxd-node
+docs_dir: doc
+site_dir: build/manual
+strict: true
+use_directory_urls: false
+theme:
+  name: readthedocs
+  highlightjs: false  # It would be loaded from another site.
+hooks: [scripts/mkdocs_hooks.py]
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+nav:
+  - index.md
+  - tutorial.md
+  - Setting up:
+      - installation.md
+      - clustering.md
+      - storage.md
+      - networking.md
+      - authentication.md
+      - migrating-from-lxd.md
+      - maas.md
+  - Using containers:
+      - instance-configuration.md
+      - cloud-init.md
+      - backups-and-moves.md
+      - operations.md
+  - Operating:
+      - upgrades.md
+      - events.md
+      - recovery.md
+      - full-disk.md
+      - threat-model.md
+  - Reference:
+      - reference/configuration.md
+      - reference/commands.md
+      - reference/rest-api.md
+      - reference/extensions.md
+      - reference/metrics.md
+      - reference/events.md
+      - lxd-differences.md
+  - Developing:
+      - architecture.md
+      - lab.md
