@@ -29,6 +29,8 @@ nav:
       - backups-and-moves.md
       - operations.md
   - Operating:
+      - monitoring.md
+      - troubleshooting.md
       - upgrades.md
       - events.md
       - recovery.md
