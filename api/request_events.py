@@ -47,7 +47,7 @@ class RequestEvent:
 _INSTANCE = "/1.0/instances/<name>"
 _LOG, _BACKUP, _METADATA = f"{_INSTANCE}/logs/<file>", f"{_INSTANCE}/backups/<backup>", f"{_INSTANCE}/metadata"
 _TEMPLATES = f"{_METADATA}/templates"
-_IMAGE, _OPERATION = "/1.0/images/<fingerprint>", "/1.0/operations/<id>"
+_IMAGE, _OPERATION, _WARNING = "/1.0/images/<fingerprint>", "/1.0/operations/<id>", "/1.0/warnings/<uuid>"
 
 REQUEST_EVENTS = {
     ("POST", f"{_INSTANCE}/exec"): RequestEvent("instance-exec", _INSTANCE, _command),
@@ -70,6 +70,7 @@ REQUEST_EVENTS = {
     ("POST", f"{_IMAGE}/export"): RequestEvent("image-retrieved", _IMAGE),
     ("POST", f"{_IMAGE}/secret"): RequestEvent("image-secret-created", _IMAGE),
     ("DELETE", _OPERATION): RequestEvent("operation-cancelled", _OPERATION),
+    ("DELETE", _WARNING): RequestEvent("warning-deleted", _WARNING),
 }
 """The events by the method and path of their route."""
 

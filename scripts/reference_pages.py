@@ -15,6 +15,7 @@ from lxdnode.api.extensions import EXTENSIONS
 from lxdnode.api.request import CONTAINERS
 from lxdnode.api.request_events import REQUEST_EVENTS
 from lxdnode.api.route import Route
+from lxdnode.api.routes.warnings import STATUS_ACTIONS
 from lxdnode.node.cli import lxd_node
 from lxdnode.node.metrics.definitions import INSTANCE_METRICS, MEMBER_METRICS
 from lxdnode.node.store.lifecycle_events import EXPLICIT_ACTIONS, OBJECT_TYPES
@@ -171,6 +172,7 @@ def extensions() -> Iterator[str]:
 def metrics() -> Iterator[str]:
     yield "# Metrics"
     yield "`GET /1.0/metrics` returns the metrics of one member and of the containers that run on it."
+    yield "[Monitoring](../monitoring.md) explains how to collect them."
     for title, definitions in (("Containers", INSTANCE_METRICS), ("Members", MEMBER_METRICS)):
         yield f"## {title}"
         rows = ((f"`{one.name}`", one.type, _code(one.labels), one.help) for one in definitions)
@@ -193,13 +195,14 @@ def events() -> Iterator[str]:
     yield _table(("Action", "Cause"), ((f"`{action}`", cause) for action, cause in EXPLICIT_ACTIONS.items()))
     yield "## Requests"
     yield "These events are not in the history. They have no `id` and are not replayed."
-    yield _table(
-        ("Action", "Request", "Source"),
-        (
-            (f"`{event.action}`", f"`{method} {_path(path)}`", f"`{_path(event.source)}`")
-            for (method, path), event in REQUEST_EVENTS.items()
-        ),
-    )
+    rows = [
+        (f"`{event.action}`", f"`{method} {_path(path)}`", f"`{_path(event.source)}`")
+        for (method, path), event in REQUEST_EVENTS.items()
+    ]
+    warning = "/1.0/warnings/{uuid}"
+    for status, action in STATUS_ACTIONS.items():
+        rows.append((f"`{action}`", f"`PUT {warning}` with the status `{status}`", f"`{warning}`"))
+    yield _table(("Action", "Request", "Source"), rows)
 
 
 _PAGES: dict[str, Callable[[], Iterator[str]]] = {

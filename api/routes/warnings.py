@@ -13,6 +13,8 @@ from lxdnode.node.health.findings import Report
 from lxdnode.raft.fsm.transaction import Event
 
 blueprint = ApiBlueprint("warnings", __name__)
+STATUS_ACTIONS = {"acknowledged": "warning-acknowledged", "new": "warning-reset"}
+"""The lifecycle action for each status that a client can set."""
 
 
 class WarningPut(msgspec.Struct):
@@ -45,10 +47,11 @@ async def update_warning(request: ApiRequest) -> Response:
         raise Forbidden(
             'Status may only be set to "acknowledged" or "new": a warning is resolved when its cause is gone'
         )
-    if status not in ("acknowledged", "new"):
+    if status not in STATUS_ACTIONS:
         raise Invalid(f'Invalid warning status "{status}": use "acknowledged" or "new"')
     await request.services.warnings.set_status(await _local_id(request), "new" if status == "new" else "acknowledged")
-    _publish(request, "warning-reset" if status == "new" else "warning-acknowledged")
+    event = Event(STATUS_ACTIONS[status], request.path, {}, requestor=request.caller.requestor)
+    request.services.events.request_served(event)
     return empty()
 
 
@@ -56,7 +59,6 @@ async def update_warning(request: ApiRequest) -> Response:
 async def delete_warning(request: ApiRequest) -> Response:
     """Delete a warning. It returns when its problem recurs or its member's daemon restarts."""
     await request.services.warnings.delete(await _local_id(request))
-    _publish(request, "warning-deleted")
     return empty()
 
 
@@ -81,7 +83,3 @@ async def _local_id(request: ApiRequest) -> str:
     if request.caller.member is not None:
         raise NotFound("Warning not found")
     raise OnOtherMember(await warnings.find_owner(id))
-
-
-def _publish(request: ApiRequest, action: str) -> None:
-    request.services.events.request_served(Event(action, request.path, {}, requestor=request.caller.requestor))

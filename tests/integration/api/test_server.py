@@ -375,5 +375,6 @@ def test_configuration_metadata_describes_accepted_keys(server: Daemon) -> None:
     assert len(set(typed.values())) == 2
     server.post("/1.0/profiles", {"name": "described", "config": typed})
     for name in typed:
-        assert server.request("PATCH", "/1.0/profiles/described", {"config": {name: "text"}})[0] == 400
+        status, _headers, body = server.request("POST", "/1.0/profiles", {"name": "bad", "config": {name: "text"}})
+        assert (status, b"text" in body) == (400, True), body
     server.delete("/1.0/profiles/described")
