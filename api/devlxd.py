@@ -146,7 +146,7 @@ class _Connection:
         try:
             self._check()
             if has_body:
-                raise _HttpError(400, "requests must not have a body")
+                raise _HttpError(400, "Requests to /dev/lxd must not have a body")
             if path == "/1.0/events":
                 await self._stream_events(request, headers, query)
                 return False

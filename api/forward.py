@@ -103,7 +103,7 @@ async def relay(links: ConnectionPool, forwarded: Forward, scope: Mapping[str, A
                 await request.services.feeds.wait_until_ready(forwarded.member)
             await _relay_response(link, head, send)
             return True
-    raise AssertionError("a fresh connection is not reused")
+    raise AssertionError("only requests on a reused connection can be retried")
 
 
 async def _send_request(link: MemberConnection, head: h11.Request, body: Body) -> h11.Response:

@@ -218,7 +218,7 @@ class _Daemon:
             OSError: The connection failed, or the database with the member's address is still being opened.
         """
         if self._peers is None:
-            raise OSError("this member is starting")
+            raise OSError("This cluster member is still starting. Try again")
         return await dial_raft(self._directory, partial(self._peers.address_and_pins, number))
 
     async def _start_host(self, parts: Services, sessions: RaftSupervisor) -> None:

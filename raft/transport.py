@@ -252,7 +252,7 @@ class Transport:
         """
         try:
             if member == self._identity.member:  # No genuine connection would ever replace it, even after a key change.
-                raise HandshakeRejected("the peer presented this member's own key")
+                raise HandshakeRejected("the Raft peer presented this member's own TLS key")
             frames, first = await self._handshake(stream, member, is_member=True)
             if self._closed:
                 raise trio.BrokenResourceError("the Raft node has stopped")

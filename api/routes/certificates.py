@@ -50,9 +50,11 @@ def _presented(request: ApiRequest, body: CertificatesPost) -> tuple[bytes, str]
         return certificate_db.decode(body.certificate), body.name
     peer = request.caller.peer
     if peer.kind != "tls":
-        raise Invalid("Can't use TLS data on non-TLS link")
+        raise Invalid("Can't use TLS data on non-TLS link: send the certificate in the request body")
     if not peer.certificate or not peer.signed:
-        raise Invalid("No client certificate provided")
+        raise Invalid(
+            "No client certificate provided: present one in the TLS handshake, or send it in the request body"
+        )
     return certificate_db.check_parsable(peer.certificate), peer.address.rpartition(":")[0].strip("[]") or peer.address
 
 

@@ -209,7 +209,7 @@ async def _remote(request: ApiRequest, source: Asked) -> Remote:
             raise NodeError("must specify one of alias or fingerprint for init from image")
         return Remote.from_request(source)
     if not source.url:
-        raise NodeError("Missing URL")
+        raise NodeError("Missing URL: an image source of type url needs source.url")
     return await remote_url.resolve_url(
         source.url, request.services.downloads.connection_options(), map(number, host_architectures()), VERSION
     )
@@ -245,12 +245,12 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
 def _check_source(source: Asked) -> None:
     """Validate the container or snapshot name of a publish request, with LXD's error messages."""
     if not source.name:
-        raise NodeError("No source provided")
+        raise NodeError("No source provided: set source.name to the container or snapshot to publish")
     if source.type == "snapshot":
         if "/" not in source.name:
-            raise NodeError("Not a snapshot")
+            raise NodeError("Not a snapshot: a source of type snapshot needs a name of the form CONTAINER/SNAPSHOT")
     elif "/" in source.name:
-        raise NodeError("This is a snapshot")
+        raise NodeError("This is a snapshot: publish it with a source of type snapshot")
 
 
 @blueprint.api_route("GET", "/1.0/images/<fingerprint>", allow_untrusted=True, response=Image)
@@ -301,7 +301,9 @@ async def export_image(request: ApiRequest) -> Response:
     if files is None:
         if request.caller.member is None and (holder := request.services.images.best_source(fingerprint)) is not None:
             return forward(request, holder)
-        raise NodeError("image not available on any online node")
+        raise NodeError(
+            "image not available on any online node: start a cluster member that stores it, or import it again"
+        )
     return await image_transfer.send(fingerprint, files, request.headers.get("range", ""))
 
 
@@ -313,7 +315,9 @@ async def push_image(request: ApiRequest) -> Response:
     if files is None:
         if (holder := request.services.images.best_source(fingerprint)) is not None:
             return forward(request, holder)
-        raise NodeError("image not available on any online node")
+        raise NodeError(
+            "image not available on any online node: start a cluster member that stores it, or import it again"
+        )
     body, options = await request.json(ImageExportPost), request.services.downloads.connection_options
 
     async def run(_operation: Operation) -> None:

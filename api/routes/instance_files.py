@@ -119,7 +119,7 @@ async def _stream(container: str, descriptor: int, first: int, size: int) -> Asy
                 os.read, descriptor, min(size, _CHUNK), limiter=thread_limiter(container)
             )
             if not data:
-                raise NodeError("the file became shorter while it was read")
+                raise NodeError("The file was truncated during the download. Try again")
             size -= len(data)
             yield data
     finally:
@@ -237,9 +237,9 @@ async def _in_root(
 def _path(request: ApiRequest) -> str:
     path = request.query.get("path", "")
     if not path:
-        raise Invalid("missing path argument")
+        raise Invalid("missing path argument: add ?path=PATH to the URL")
     if "\0" in path:
-        raise Invalid("the path contains a zero byte")
+        raise Invalid("The file path contains a NUL byte")
     return path
 
 

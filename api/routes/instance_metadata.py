@@ -95,7 +95,7 @@ async def _write(request: ApiRequest, *, new: bool) -> Response:
     text = await request.body(metadata.MAX_FILE_SIZE)
     exists = name in await trio.to_thread.run_sync(metadata.list_templates, volume)
     if new and exists and not _is_edit(request, text):
-        raise Invalid("Template already exists")
+        raise Invalid("Template already exists: choose another name, or replace it with PUT")
     return await _change(request, container, partial(metadata.write_template, volume, name, text))
 
 
@@ -107,7 +107,7 @@ def _is_edit(request: ApiRequest, text: bytes) -> bool:
 def _name(request: ApiRequest) -> str:
     name = request.query.get("path", "")
     if not name:
-        raise Invalid("missing path argument")
+        raise Invalid("missing path argument: add ?path=PATH to the URL")
     return name
 
 

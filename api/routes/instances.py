@@ -77,7 +77,7 @@ def _includes_containers(kind: str) -> bool:
         NodeError: The instance type is invalid.
     """
     if kind not in ("", "container", "virtual-machine"):
-        raise NodeError("Invalid instance type")
+        raise NodeError('Invalid instance type: lxd-node supports only "container"')
     return kind != "virtual-machine"
 
 
@@ -112,7 +112,7 @@ async def create_container(request: ApiRequest) -> Response:
     if body.type == "virtual-machine":
         raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
     if body.type not in ("", "container"):
-        raise Invalid("Invalid instance type")
+        raise Invalid('Invalid instance type: lxd-node supports only "container"')
     view = await request.view()
     member = creation.member_for(
         view, request.node, body, request.query.get("target", ""), request.caller.member is not None
@@ -206,7 +206,7 @@ async def patch_container(request: ApiRequest) -> Response:
     request.check_etag(_etag(container))
     body = await request.json(ContainerPut)
     if body.restore:
-        raise Invalid("Can't call PATCH in restore mode.")
+        raise Invalid("Can't call PATCH in restore mode. Use PUT to restore a snapshot")
     await request.node.operations.run_synchronous(
         lambda: _update(request, container.id, lambda old: _merged(old, body))
     )
@@ -330,7 +330,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
     if target == request.node.member:
         raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
-        raise Invalid("Target node is offline")
+        raise Invalid("Target node is offline: start that cluster member, or choose another target")
     _check_movable(view, container, name, live)
     send = request.services.containers.moves.send
     return start_operation(

@@ -24,5 +24,5 @@ async def show_chunks(request: ApiRequest) -> Response:
         raise Forbidden()
     after, until = request.query.get("after", ""), request.query.get("until", "")
     if not (after.isdecimal() and until.isdecimal()):
-        raise Invalid("after and until must be indexes")
+        raise Invalid('The parameters "after" and "until" must be Raft log indexes')
     return raw(await request.services.history.chunks(int(after), int(until)))

@@ -60,7 +60,7 @@ async def send_volumes(request: ApiRequest) -> Response:
         raise Forbidden()
     move, last = request.query.get("move", ""), request.query.get("last", "")
     if not re.fullmatch("[0-9a-f]{0,64}", move + last):
-        raise Invalid("move and last must each be 32 hexadecimal digits")
+        raise Invalid('The move IDs in "move" and "last" must each have 32 hexadecimal digits')
     nested = request.query.get("nested") == "1"
     return raw(request.services.containers.moves.stream_optimized(request.arguments["id"], move, last, nested))
 

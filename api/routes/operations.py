@@ -83,9 +83,9 @@ async def connect_operation(request: ApiRequest) -> None:
     except NotFound:
         raise NotFound if secret else Invalid(NO_SECRET) from None
     if operation.kind != "websocket":
-        raise NodeError("Only websocket operations can be connected")
+        raise NodeError("Only websocket operations can be connected: this operation has no websockets")
     if operation.status != RUNNING or operation.sockets is None:
-        raise NodeError("Only running operations can be connected")
+        raise NodeError("Only running operations can be connected: this operation has ended")
     name = operation.sockets.check(secret)
     operation.sockets.count_use(name)
     if operation.caller:  # The secret is valid only while the operation's creator is trusted.

@@ -161,7 +161,7 @@ async def rename_volume(request: ApiRequest) -> Response:
         return forward(request, member)
     if body.migration:
         if not body.name:
-            raise Invalid("No name provided")
+            raise Invalid('No name provided: set "name" in the request body')
         name = find(request, view).name
         source = request.services.storage.copies.source(pool, name, body.volume_only)
         return await send_volume(request, pool, name, source, body.target)

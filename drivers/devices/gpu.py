@@ -49,7 +49,9 @@ def _check(device: Device) -> None:
 def _start(context: DeviceContext) -> list[Part]:
     cards = [card for card in _list_gpus() if card.matches(context.entry)]
     if not cards:
-        raise DriverError("Failed to detect requested GPU device")
+        raise DriverError(
+            "Failed to detect requested GPU device: no GPU on this host matches its id, pci, vendorid and productid"
+        )
     nodes = [node for card in cards for node in card.nodes]
     nvidia = [card for card in cards if card.vendor == _NVIDIA]
     nodes += [_nvidia_node(card) for card in nvidia]

@@ -20,7 +20,7 @@ _LENGTH = 20
 def _check(device: Device) -> None:
     kind = device.get("nictype", "")
     if not kind:
-        raise ValueError("Missing nic type")
+        raise ValueError("Missing nic type: set the nictype key of the device")
     if kind not in ("physical", "sriov"):
         raise ValueError(f"Bad nic type: {kind}")
     if not device.get("parent"):

@@ -69,7 +69,9 @@ def _check_targets(devices: Mapping[str, Device]) -> None:
     proxies = (device for device in devices.values() if device["type"] == "proxy")
     for target in filter(None, map(nat_target, proxies)):
         if ip_address(target) not in own:
-            raise ValueError("NIC IP doesn't match proxy target IP")
+            raise ValueError(
+                "NIC IP doesn't match proxy target IP: with nat=true, connect to the static address of a bridged NIC"
+            )
 
 
 def _check_name(name: str) -> None:
@@ -115,7 +117,9 @@ def root_disk(devices: Mapping[str, Device]) -> tuple[str, Device]:
     """
     roots = [(name, device) for name, device in devices.items() if is_root(device)]
     if not roots:
-        raise ValueError("No root device could be found.")
+        raise ValueError(
+            "No root device could be found. Add a disk device with path=/ and a pool to the container or its profile"
+        )
     if len(roots) > 1:
-        raise ValueError("More than one root device found.")
+        raise ValueError("More than one root device found. Only one disk device can have path=/")
     return roots[0]

@@ -142,7 +142,7 @@ def parse(text: bytes) -> Metadata:
     except ValueError as error:
         raise DriverError(str(error)) from None
     if metadata.creation_date == 0:
-        raise DriverError("Missing creation date.")
+        raise DriverError("Missing creation date. The image must declare creation_date")
     if max(abs(metadata.creation_date), abs(metadata.expiry_date)) >= 1 << 63:
         raise DriverError("A date in metadata.yaml is out of range. Use a Unix timestamp in seconds")
     return msgspec.structs.replace(metadata, architecture=architecture)
@@ -209,7 +209,7 @@ def delete_template(volume: Path, name: str) -> None:
 def check_template(name: str) -> None:
     """Raise `DriverError` if `name` is not a valid template file name."""
     if not name or "/" in name or "\0" in name or name in (".", "..", TEMP_NAME):
-        raise DriverError("Invalid template filename")
+        raise DriverError("Invalid template filename: use a plain file name without slashes")
 
 
 @contextmanager

@@ -83,7 +83,9 @@ def detect(path: Path) -> Format:
     for known in FORMATS:
         if known.matches(head):
             return known
-    raise DriverError("Unsupported compression")
+    raise DriverError(
+        "Unsupported compression: the image is not a squashfs file or a tar archive in a known compression format"
+    )
 
 
 async def check_split(image: Path, rootfs: Path | None) -> None:

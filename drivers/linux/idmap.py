@@ -261,7 +261,9 @@ def insert(entries: IdMap, extra: Iterable[Entry]) -> IdMap:
                 and old.Hostid < new.Hostid + new.Maprange
                 and new.Hostid < old.Hostid + old.Maprange
             ):
-                raise ValueError("Host id is in the range of subids")
+                raise ValueError(
+                    "Host id is in the range of subids: raw.idmap cannot map a host ID reserved for containers"
+                )
         cut = [part for old in entries for part in (_subtract(old, new) if _same_kind(old, new) else [old])]
         entries = tuple(sorted([*cut, new], key=lambda entry: (entry.Nsid, not entry.Isuid)))
     return entries

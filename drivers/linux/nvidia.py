@@ -19,7 +19,7 @@ def find_hook() -> Path:
     """
     hook = Path(os.environ.get("LXD_LXC_HOOK") or _HOOKS_DIRECTORY, "nvidia")
     if not hook.exists():
-        raise DriverError("The NVIDIA LXC hook couldn't be found")
+        raise DriverError("The NVIDIA LXC hook couldn't be found: nvidia.runtime requires liblxc's nvidia hook")
     if shutil.which("nvidia-container-cli") is None:
-        raise DriverError("The NVIDIA container tools couldn't be found")
+        raise DriverError("The NVIDIA container tools couldn't be found: install nvidia-container-cli")
     return hook

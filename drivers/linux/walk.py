@@ -77,7 +77,7 @@ class _Level:
     def check(self, descriptor: int, root: Path) -> None:
         """Raise `OSError` if `..` did not lead back to this directory, because a subdirectory was moved."""
         if _identity(descriptor) != self.identity:
-            raise OSError(errno.EBUSY, "Directories were moved during the traversal", str(root))
+            raise OSError(errno.EBUSY, "A directory was moved while its tree was being traversed. Try again", str(root))
 
 
 def _identity(descriptor: int) -> tuple[int, int]:

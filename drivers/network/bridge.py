@@ -317,7 +317,7 @@ def _default_interface(ipr: IPRoute) -> str:
     for route in ipr.get_default_routes(family=_FAMILIES[4]):
         if index := route.get_attr("RTA_OIF"):
             return str(_link(ipr, index).get_attr("IFLA_IFNAME"))
-    raise DriverError("No default gateway for IPv4")
+    raise DriverError("No default gateway for IPv4: add a default route on this host")
 
 
 def _find_or_fail(ipr: IPRoute, name: str) -> int:
@@ -334,7 +334,7 @@ def _ensure_ports(ipr: IPRoute, name: str, config: Mapping[str, str]) -> None:
         if index is None or ports.is_port_of(ipr, name, port):
             continue
         if any(_is_configured(entry) for entry in ipr.get_addr(index=index)):
-            raise DriverError("Only unconfigured network interfaces can be bridged")
+            raise DriverError("Only unconfigured network interfaces can be bridged: remove their IP addresses first")
         ports.join(ipr, name, port)
 
 

@@ -72,7 +72,7 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
         await run(*command, is_service=True, name=f"dnsmasq for network {network}")
     except DriverError as error:
         if "is not installed" in str(error):
-            raise DriverError("dnsmasq is required for LXD managed bridges.") from None
+            raise DriverError("dnsmasq is required for LXD managed bridges. Install the package dnsmasq-base") from None
         raise
     _record_session(directory)
 

@@ -24,9 +24,9 @@ class Fan:
 
     def __post_init__(self) -> None:
         if self.underlay.prefixlen not in (16, 24):
-            raise ValueError("Only /16 or /24 underlays are supported at this time")
+            raise ValueError("Only /16 or /24 underlays are supported at this time: change fan.underlay_subnet")
         if self.overlay.prefixlen not in (8, 16):
-            raise ValueError("Only /8 or /16 overlays are supported at this time")
+            raise ValueError("Only /8 or /16 overlays are supported at this time: change fan.overlay_subnet")
         if self.shift < 8:
             raise ValueError("Underlay or overlay networks too large to accommodate the FAN")
 

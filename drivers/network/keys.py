@@ -105,7 +105,7 @@ def tunnels(config: Mapping[str, str]) -> list[str]:
 def check_name(name: str) -> None:
     """Raise `ValueError` if a network name is not a valid interface name."""
     if not name:
-        raise ValueError("No name provided")
+        raise ValueError('No name provided: set "name" in the request body')
     interface_name(name)
     if name in (".", ".."):
         raise ValueError("Interface name contains invalid characters")

@@ -27,7 +27,7 @@ def read(directory: Path) -> list[Lease]:
     try:
         text = (directory / "dnsmasq.leases").read_text(errors="replace")
     except FileNotFoundError:
-        raise DriverError("No lease file for network") from None
+        raise DriverError("No lease file for network: its DHCP server has not run on this member") from None
     return [lease for line in text.splitlines() if (lease := _parse(line)) is not None]
 
 

@@ -19,12 +19,12 @@ def default_subnet() -> str:
     with IPRoute() as ipr:
         above = [route.get_attr("RTA_OIF") for route in ipr.get_default_routes(family=_IPV4)]
         if not above:
-            raise DriverError("No default gateway for IPv4")
+            raise DriverError("No default gateway for IPv4: add a default route on this host")
         subnets = {_address(entry).network for entry in ipr.get_addr(family=_IPV4, index=above[0], scope=_GLOBAL)}
     if len(subnets) > 1:
-        raise DriverError("More than one IPv4 subnet on default interface")
+        raise DriverError("More than one IPv4 subnet on default interface: set fan.underlay_subnet")
     if not subnets:
-        raise DriverError("No IPv4 subnet on default interface")
+        raise DriverError("No IPv4 subnet on default interface: set fan.underlay_subnet")
     return str(subnets.pop())
 
 

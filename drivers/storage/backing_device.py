@@ -82,7 +82,9 @@ def block_device(source: str) -> Path:
     """Return a pool's `source` as a block device path, or raise `DriverError` if it is not one."""
     device = Path(source)
     if device.is_file():
-        raise DriverError("custom loop file locations are not supported")
+        raise DriverError(
+            "custom loop file locations are not supported: omit the storage pool's source, or set it to a block device"
+        )
     if not device.is_block_device():
         raise DriverError('invalid "source" property')
     return device

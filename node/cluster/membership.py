@@ -85,7 +85,9 @@ class Membership:
             node = self._node
             async with node.locks.hold("cluster", "found"):
                 if member_db.is_clustered(node.store.view()):
-                    raise NodeError("inconsistent state: found leftover cluster certificate")
+                    raise NodeError(
+                        "inconsistent state: found leftover cluster certificate: this server is already clustered"
+                    )
                 address = advertised_address(node.settings.all())
                 # This file stays after a failure. The next start removes it if the server is not clustered.
                 keypair.save(node.directory, "cluster", node.client_keypair)
@@ -194,7 +196,7 @@ class Membership:
         """
         node = self._node
         if not wanted.cluster_certificate:
-            raise Invalid("No target cluster node certificate provided")
+            raise Invalid("No target cluster node certificate provided: set cluster_certificate, or use a join token")
         addresses = await self._own_addresses(wanted.address, requestor)
         join = Join(node, self._sessions, self._endpoints, self._resources, wanted, addresses)
 

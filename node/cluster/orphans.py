@@ -108,7 +108,7 @@ class Orphans:
                 item = OrphanResult(orphan.name, "deleted")
                 try:
                     if orphan.volume.kind is Kind.CONTAINER and orphan.volume.name in running:
-                        raise NodeError("the container is running: adopt it, then stop and delete it")
+                        raise NodeError("the orphaned container is running: adopt it, then stop and delete it")
                     await self._delete(orphan)
                 except (NodeError, DriverError) as error:
                     item = OrphanResult(orphan.name, problem=str(error))

@@ -63,7 +63,7 @@ async def run_checks(context: Context) -> Report:
             with trio.move_on_after(scaled_timeout(_TIMEOUT)):
                 results[name] = await CHECKS[name](context)
                 return
-            raise DriverError("it did not finish in time")
+            raise DriverError("the check timed out")
         except Skip as skip:
             report.skipped[name] = str(skip)
         except Exception as error:  # The other checks matter most when something is badly broken.

@@ -69,5 +69,5 @@ class Context:
     def require_daemon(self) -> RunningDaemon:
         """Return the running daemon, or raise `Skip` if there is none."""
         if self.daemon is None:
-            raise Skip("it needs the daemon")
+            raise Skip("the check requires a running daemon")
         return self.daemon

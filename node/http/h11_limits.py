@@ -38,7 +38,7 @@ class _Buffer(ReceiveBuffer):
         if len(text) > _MAX_HEADER_BYTES:
             raise h11.RemoteProtocolError(f"more than {_MAX_HEADER_BYTES} bytes of headers", error_status_hint=431)
         if any(byte in text for byte in _ILLEGAL):
-            raise h11.RemoteProtocolError("illegal character in a header")
+            raise h11.RemoteProtocolError("illegal character in an HTTP header")
         return lines
 
     def maybe_extract_next_line(self) -> bytearray | None:
@@ -48,5 +48,5 @@ class _Buffer(ReceiveBuffer):
         """
         line = super().maybe_extract_next_line()
         if line is not None and line.count(b"\n") > 1:
-            raise h11.RemoteProtocolError("illegal chunk header")
+            raise h11.RemoteProtocolError("illegal chunk header in the HTTP body")
         return line

@@ -53,7 +53,7 @@ def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Im
     if not matches:
         raise NotFound(f"Image '{prefix}' not found")
     if len(matches) > 1:
-        raise NodeError("Partial fingerprint matches more than one image")
+        raise NodeError("Partial fingerprint matches more than one image: give more digits")
     return matches[0]
 
 
@@ -287,7 +287,7 @@ def find_alias(view: View, name: str) -> tuple[str, Alias]:
 def create_alias(tx: Tx, name: str, target: str, description: str) -> None:
     """Create an image alias. `target` may be a fingerprint prefix."""
     if not name or not target:
-        raise Invalid("name and target are required")
+        raise Invalid("name and target are required to create an alias")
     if tx.find(ALIAS_KIND, name) is not None:
         raise AlreadyExists(f"Alias '{name}' already exists")
     fingerprint, _image = find(tx, target)
@@ -324,7 +324,7 @@ def replace_alias(tx: Tx, name: str, target: str, description: str) -> None:
 def rename_alias(tx: Tx, name: str, new: str) -> None:
     """Rename an image alias."""
     if not new:
-        raise Invalid("name and target are required")
+        raise Invalid("name and target are required to create an alias")
     id, alias = find_alias(tx, name)
     tx.register_name(ALIAS_KIND, new, id, f"Alias '{new}' already in use")
     tx.release_name(ALIAS_KIND, name)

@@ -153,7 +153,7 @@ class IncomingImage:
         self._hash.update(block)
         self._size += len(block)
         if self._limit_size and self._size > shutil.disk_usage(self._directory).free:
-            raise OSError(errno.ENOSPC, "it would use more than half of the free disk space")
+            raise OSError(errno.ENOSPC, "the image would use more than half of the free disk space")
         left = memoryview(block)
         while left:
             left = left[os.write(self._open[part], left) :]

@@ -250,7 +250,14 @@ class Images:
                 )
                 failures.append(str(error))
         else:
-            raise NodeError("; ".join(["image not available on any online node", *failures]))
+            raise NodeError(
+                "; ".join(
+                    [
+                        "image not available on any online node",
+                        *failures,
+                    ]
+                )
+            )
         await self._transact(
             f"member:{self._node.member}",
             "fetch image",

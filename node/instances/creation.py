@@ -274,7 +274,7 @@ def _source_member(view: View, request: CreateRequestSource) -> int:
 
 def _container_name(request: CreateRequestSource) -> str:
     if not request.source:
-        raise Invalid("must specify a source container")
+        raise Invalid("must specify a source container: set source.source")
     return request.source.partition("/")[0]
 
 

@@ -350,7 +350,7 @@ def mark_deleting(tx: Tx, id: str) -> None:
     """
     instance = expand(tx, id)
     if is_true(instance.config.get("security.protection.delete")):
-        raise NodeError("Container is protected")
+        raise NodeError("Container is protected from deletion: unset security.protection.delete first")
     tx.put(CONTAINERS, id, msgspec.structs.replace(instance.container, phase="deleting"))
 
 

@@ -226,7 +226,7 @@ class Lifecycle:
             await self.runner.start(id)
             return
         if not self.runner.reports.expand_with_pending(id).status.stateful:
-            raise NodeError("Container has no existing state to restore.")
+            raise NodeError("Container has no existing state to restore. Start it with --stateless")
         self.runner.checkpoints.require("Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
 
@@ -399,7 +399,9 @@ class Lifecycle:
             await live.running.shut_down()
             await live.ended.wait()
             return
-        raise NodeError("shutting down the container failed")
+        raise NodeError(
+            "shutting down the container failed: it is still running after the timeout. Use --force to kill it"
+        )
 
     async def _on_exit(self, id: str, live: ContainerHandle) -> None:
         """Handle a container exit that the daemon did not request: a reboot or shutdown from inside."""

@@ -97,7 +97,7 @@ def _find(view: View, id: str, snapshot: str) -> Expanded:
         return snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
     instance = expand(view, id)
     if instance.status.state != STOPPED:
-        raise NodeError("Cannot export a running container as an image")
+        raise NodeError("Cannot export a running container as an image: stop it, or publish a snapshot")
     return instance
 
 

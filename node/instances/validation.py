@@ -91,7 +91,7 @@ def find_profiles_for_create(view: View, names: list[str]) -> list[tuple[str, Pr
         Invalid: A profile is listed twice or does not exist.
     """
     if len(set(names)) != len(names):
-        raise Invalid("Duplicate profile found in request")
+        raise Invalid("Duplicate profile found in request: list each profile once")
     profile_records = []
     for name in names:
         try:

@@ -231,7 +231,7 @@ def accept(tx: Tx, joiner: Member) -> Member:
         Invalid: Clustering is not enabled, the server is too old, or its name, address or key is invalid or in use.
     """
     if not is_clustered(tx):
-        raise Invalid("clustering not enabled")
+        raise Invalid('clustering not enabled: run "lxc cluster enable" first')
     check_name(joiner.name)
     if not joiner.address:
         raise Invalid("node address must not be empty")
@@ -324,8 +324,8 @@ def rename(tx: Tx, name: str, new: str) -> None:
     try:
         old = get_by_name(tx, name)
     except NotFound:
-        # LXD returns this message and status code.
-        raise NodeError("expected to update one row, not 0") from None
+        # LXD also responds with status 500.
+        raise NodeError("Cannot rename the cluster member: it was not found") from None
     check_name(new)
     if tx.find(KIND, new) is not None:
         raise AlreadyExists()
@@ -341,7 +341,7 @@ def check_removable(view: View) -> None:
         NodeError: The cluster has only one member.
     """
     if len(members(view)) == 1:
-        raise NodeError("node is the only node in the cluster")
+        raise NodeError("node is the only node in the cluster, and the last member cannot be removed")
 
 
 def remove(tx: Tx, departing: Member) -> None:

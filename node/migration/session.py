@@ -421,5 +421,5 @@ async def _binary(socket: Socket) -> bytes:
     except trio.EndOfChannel:
         raise NodeError("Got error reading source: the other server closed the connection") from None
     if isinstance(message, str):
-        raise NodeError("Only binary messages allowed")
+        raise NodeError("Only binary messages allowed on a migration websocket, but the other server sent text")
     return message

@@ -106,7 +106,9 @@ def replace(
     needs_apply = any(not key.startswith("user.") for key in changed)
     shared = {key: value for key, value in new.items() if key not in member_config}
     if is_target and shared != network.config:
-        raise Invalid("Only node-specific config keys can be changed with a target")
+        raise Invalid(
+            "Only node-specific config keys can be changed with a target: omit --target to change the other keys"
+        )
     definition_db.update(NOUN, tx, id, description, shared, needs_apply)
     definition_db.set_member_config(NOUN, tx, id, local_member, member_config)
     return needs_apply

@@ -226,7 +226,7 @@ class Networks(ResourceReconciler[Network]):
         """
         view = self._node.store.view()
         if db.find_id(view, name) is None:
-            raise NotFound("Leases not found")
+            raise NotFound("Leases not found: only managed networks have DHCP leases")
         _id, record = view.get_by_name(NETWORKS, name)
         static = [
             leases.Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")

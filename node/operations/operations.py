@@ -157,7 +157,7 @@ class Operation:
             Invalid: The operation is not running or cannot be cancelled.
         """
         if self.status != RUNNING:
-            raise Invalid("Only running operations can be cancelled")
+            raise Invalid("Only running operations can be cancelled: this operation has ended")
         if not self.may_cancel:
             raise Invalid("This operation can't be cancelled")
         self.status = CANCELLING

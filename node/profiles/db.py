@@ -20,7 +20,7 @@ Devices = Mapping[str, Mapping[str, str]]
 def check_name(name: str) -> None:
     """Raise Invalid if a profile name is empty, is "." or "..", or contains a slash or a control character."""
     if not name:
-        raise Invalid("No name provided")
+        raise Invalid('No name provided: set "name" in the request body')
     if "/" in name:
         raise Invalid("Profile names may not contain slashes")
     if name in (".", "..") or any(character < " " for character in name):
@@ -119,6 +119,6 @@ def remove(tx: Tx, name: str) -> None:
         raise Forbidden("The 'default' profile cannot be deleted")
     id, _profile = tx.get_by_name(PROFILES, name)
     if tx.users(PROFILES.reference(id)):
-        raise Invalid("Profile is currently in use")
+        raise Invalid("Profile is currently in use: remove it from its containers first")
     tx.release_name(KIND, name)
     tx.delete(PROFILES, id)

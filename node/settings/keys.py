@@ -83,7 +83,7 @@ def _compressor(value: str) -> None:
 
 def _own_address(value: str) -> None:
     if value and is_wildcard(with_port(value)):
-        raise ValueError("Wildcard addresses aren't allowed")
+        raise ValueError("Wildcard addresses aren't allowed: other members need a specific address to connect to")
 
 
 def _deprecated(default: str) -> Callable[[str], None]:

@@ -25,11 +25,11 @@ def check(pool: Pool) -> None:
         NodeError: The driver or a configuration key is invalid.
     """
     if not pool.name:
-        raise Invalid("No name provided")
+        raise Invalid('No name provided: set "name" in the request body')
     if "/" in pool.name or pool.name in (".", ".."):
         raise Invalid("Storage pool names may not contain slashes")
     if not pool.driver:
-        raise Invalid("No driver provided")
+        raise Invalid("No driver provided: set the storage pool's driver, such as dir or btrfs")
     try:
         registry.find(pool.driver)
         keys.check_pool(pool.driver, pool.config)
@@ -88,7 +88,9 @@ def replace(
     if member is None and (given := NOUN.keys.member_keys(config)):
         raise Invalid(f"node-specific config key {min(given)} can't be changed without --target")
     if is_clustered(tx) and member is not None and shared != without_empty(pool.config):
-        raise Invalid("Only node-specific config keys can be changed with a target")
+        raise Invalid(
+            "Only node-specific config keys can be changed with a target: omit --target to change the other keys"
+        )
     changed = {key for key in old.keys() | new.keys() if old.get(key, "") != new.get(key, "")}
     _check_change(pool, old, {key: new.get(key, "") for key in changed})
     needs_apply = any(not key.startswith("user.") for key in changed)

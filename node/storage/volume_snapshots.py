@@ -269,7 +269,7 @@ class VolumeSnapshots:
         This is checked in the transaction, because this member may not know yet of a new expiry time or a new owner.
         """
         if volumes_db.locate(tx, id)[1].member != self._node.member:
-            raise NotFound("The volume is no longer on this member")
+            raise NotFound("The storage volume has moved to another cluster member. Repeat the command")
         if (record := tx.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_due_for_deletion(record):
             snapshots_db.update(tx, id, [snapshot], phase="deleting")
 

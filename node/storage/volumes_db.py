@@ -37,7 +37,7 @@ def check_type(kind: str) -> VolumeKind:
     try:
         converted: VolumeKind = msgspec.convert(kind, VolumeKind)
     except msgspec.ValidationError:
-        raise Invalid("invalid storage volume type name") from None
+        raise Invalid("invalid storage volume type name: use custom, container or image") from None
     return converted
 
 
@@ -53,7 +53,7 @@ def check_content_type(kind: str) -> ContentType:
 def check_new(kind: str, name: str) -> None:
     """Raise Invalid unless a type and name are acceptable for a new custom volume."""
     if not name:
-        raise Invalid("No name provided")
+        raise Invalid('No name provided: set "name" in the request body')
     if "/" in name or name in (".", ".."):
         raise Invalid("Storage volume names may not contain slashes")
     if re.fullmatch(r"\..*\.(fresh|before)", name):

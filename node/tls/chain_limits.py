@@ -93,13 +93,13 @@ class ScreenedConnection(SSL.Connection):
                     raise
             else:
                 if self._is_screening:
-                    raise SSL.Error("the peer sent no Certificate message")
+                    raise SSL.Error("the peer sent no Certificate message in the TLS handshake")
                 return
 
     def _pass_record(self) -> bool:
         """Check the next record and pass it to OpenSSL. Return False if it is incomplete."""
         if self._unchecked and self._unchecked[0] not in (_CHANGE_CIPHER_SPEC, _ALERT, _HANDSHAKE, _APPLICATION_DATA):
-            raise SSL.Error("the peer does not speak TLS")
+            raise SSL.Error("the peer sent data that is not TLS")
         size = _RECORD_HEADER + int.from_bytes(self._unchecked[3:_RECORD_HEADER])
         if len(self._unchecked) < size:
             return False
@@ -117,7 +117,7 @@ class ScreenedConnection(SSL.Connection):
         """Return the content of a TLS 1.3 record, followed by its content type (RFC 8446, 5.2 and 7.3)."""
         suite = _TLS13_SUITES.get(self.get_cipher_name() or "")
         if suite is None or not self.peer_secret:
-            raise SSL.Error("the peer sent an unexpected encrypted record")
+            raise SSL.Error("the peer sent an unexpected encrypted TLS record")
         cipher, key_size, digest = suite
         key = _expand_label(self.peer_secret, digest, b"tls13 key", key_size)
         nonce = int.from_bytes(_expand_label(self.peer_secret, digest, b"tls13 iv", _NONCE_SIZE)) ^ self._sequence
@@ -125,9 +125,9 @@ class ScreenedConnection(SSL.Connection):
         try:
             padded = cipher(key).decrypt(nonce.to_bytes(_NONCE_SIZE), record[_RECORD_HEADER:], record[:_RECORD_HEADER])
         except InvalidTag:
-            raise SSL.Error("the peer sent a record that cannot be decrypted") from None
+            raise SSL.Error("the peer sent a TLS record that cannot be decrypted") from None
         if not (plaintext := padded.rstrip(b"\0")):
-            raise SSL.Error("the peer sent a record without a content type")
+            raise SSL.Error("the peer sent a TLS record without a content type")
         return plaintext
 
     def _check_messages(self, fragment: bytes) -> None:
@@ -138,9 +138,9 @@ class ScreenedConnection(SSL.Connection):
             del self._messages[:size]
             # With early data, OpenSSL skips records that it cannot read, and so could act on other records than we saw.
             if kind == _CLIENT_HELLO and _offers_early_data(body):
-                raise SSL.Error("early data is not accepted")
+                raise SSL.Error("TLS 1.3 early data is not accepted")
             if kind == _COMPRESSED_CERTIFICATE:
-                raise SSL.Error("compressed certificates are not accepted")
+                raise SSL.Error("compressed TLS certificates are not accepted")
             if kind == _CERTIFICATE:
                 if _is_expensive(body, is_tls13=bool(self.peer_secret)):
                     raise SSL.Error(

@@ -43,7 +43,7 @@ def _check(device: Device) -> None:
     device = expand_network(device)
     kind = device.get("nictype", "")
     if not kind:
-        raise ValueError("Missing nic type")
+        raise ValueError("Missing nic type: set the nictype key of the device")
     if kind not in NIC_TYPES:
         raise ValueError(f"Bad nic type: {kind}")
     if kind != "p2p" and not device.get("parent"):

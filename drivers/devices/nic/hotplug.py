@@ -92,7 +92,7 @@ def _bring_up(nic: Nic, init: Process, network: int) -> None:
     with _netlink_in(_fd_path(network)) as inside:
         # Avoid `if_nametoindex`: for a missing interface, it makes the kernel load the module of that name.
         if not (indexes := inside.link_lookup(ifname=nic.name)):
-            raise DriverError("it was renamed or removed in the container")
+            raise DriverError("the interface was renamed or removed in the container")
         inside.link("set", index=indexes[0], state="up")
 
 

@@ -81,11 +81,13 @@ def _check_nat(device: Device, listen: Address, connect: Address) -> None:
     if not is_true(device.get("nat")):
         return
     if device.get("bind") != "host":
-        raise ValueError("Only host-bound proxies can use NAT")
+        raise ValueError("Only host-bound proxies can use NAT: set bind=host, or unset nat")
     if listen.protocol != connect.protocol or listen.protocol == "unix":
         raise ValueError(f"Proxying {listen.protocol} <-> {connect.protocol} is not supported when using NAT")
     if not connect.host:
-        raise ValueError("NIC IP doesn't match proxy target IP")
+        raise ValueError(
+            "NIC IP doesn't match proxy target IP: with nat=true, connect to the static address of a bridged NIC"
+        )
     if listen.host and ip_address(listen.host).version != ip_address(connect.host).version:
         raise ValueError("Proxying between IPv4 and IPv6 is not supported when using NAT")
 

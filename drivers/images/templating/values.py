@@ -192,6 +192,6 @@ def items(value: Any) -> Sequence[Any]:
 def limited(value: Any) -> Any:
     """Return `value`, or raise `TemplateError` if it exceeds the integer or length limit."""
     if isinstance(value, int) and value not in _INTEGERS:
-        raise TemplateError("a number is too large")
+        raise TemplateError("a number in the template is too large")
     check_length(length(value))
     return value

@@ -98,7 +98,7 @@ class ForkServer:
         """Send file descriptors to the fork server."""
         fd_data = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in descriptors)
         if self._socket is None or self._socket.fileno() < 0:
-            raise BrokenPipeError("the fork server has exited")
+            raise BrokenPipeError("the liblxc helper process (fork server) has exited")
         await self._socket.sendmsg([b"r"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fd_data)])
 
 

@@ -334,7 +334,7 @@ def _exec_command(request: Request) -> None:
         if os.read(request["gate"], len(_GO)):
             if attach_checks.has_any(request["dropped"]):
                 raise PermissionError(
-                    "it would have capabilities that the container's init lacks. Restart the container"
+                    "the command would have capabilities that the container's init lacks. Restart the container"
                 )
             _libc.chdir(os.fsencode(request["directory"]))  # On failure stay in `/`, as in LXD.
             status = lxc.attach_run_command((request["command"][0], request["command"]))

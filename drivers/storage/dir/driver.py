@@ -59,7 +59,9 @@ class Dir(Driver):
                 self.source.parent.mkdir(parents=True, exist_ok=True)
                 await self._make(self.source)
             elif any(self.source.iterdir()):
-                raise DriverError("The provided directory is not empty")
+                raise DriverError(
+                    "The provided directory is not empty: the source of a new storage pool must be an empty directory"
+                )
             undo.add(f"unmount {self.mount_point}", self.unmount)
             await self.mount()
         return {**self.config, "source": str(self.source)}

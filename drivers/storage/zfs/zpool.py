@@ -104,7 +104,9 @@ class ZfsBacking:
             await zfs("create", "-p", *options, self.dataset)
             return
         if len(await zfs("list", "-H", "-r", "-t", "all", "-o", "name", self.dataset)) > 1:
-            raise DriverError("Provided ZFS pool (or dataset) isn't empty")
+            raise DriverError(
+                "Provided ZFS pool (or dataset) isn't empty: a new storage pool needs one without child datasets"
+            )
         await zfs("set", *args, self.dataset)
 
     async def _require_free(self) -> None:

@@ -37,7 +37,7 @@ async def resolve_url(url: str, options: ConnectionOptions, architectures: Itera
     async with http_client.exchange(url, options, method="HEAD", headers=request_headers) as exchange:
         headers = exchange.headers
     if not headers.get("lxd-image-hash"):
-        raise NodeError("Missing LXD-Image-Hash header")
+        raise NodeError("Missing LXD-Image-Hash header in the response from the image URL")
     if not headers.get("lxd-image-url"):
-        raise NodeError("Missing LXD-Image-URL header")
+        raise NodeError("Missing LXD-Image-URL header in the response from the image URL")
     return Remote(server=headers["lxd-image-url"], protocol="direct", alias=headers["lxd-image-hash"])

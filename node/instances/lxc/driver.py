@@ -68,7 +68,7 @@ class LxcDriver:
             if lines := config.get("raw.lxc"):
                 await self._runtime.check(lines)
         except DriverError:
-            raise NodeError("Failed to load raw.lxc") from None
+            raise NodeError("Failed to load raw.lxc: liblxc rejected a key or a value") from None
 
     async def builtin_devices(self) -> dict[str, AttachedDevice]:
         return await self._lxcfs.mounts_for_start()

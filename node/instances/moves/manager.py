@@ -518,7 +518,7 @@ class Moves:
                 await self._roll_back(id, container.member)
                 container = self._node.store.view().get(CONTAINERS, id)
             if container is not None and container.phase == "moving":
-                raise Unavailable("the move is still in progress")
+                raise Unavailable("the container's move to another member is still in progress")
             has_stayed = container is not None and container.member == member
         else:
             has_stayed = await self._roll_back(id)

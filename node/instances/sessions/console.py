@@ -31,7 +31,7 @@ class ConsoleSession:
         if live is None or not live.running.alive:
             raise Invalid("Container is not running")
         if live.is_frozen:
-            raise Invalid("Container is frozen")
+            raise Invalid('Container is frozen: resume it with "lxc start" first')
         self._live: ContainerHandle = live
         self.sockets = OperationWebsockets(("0", CONTROL))
 

@@ -76,7 +76,7 @@ class ExecSession:
         self._instance = instance
         self._request = request
         if not request.command:
-            raise Invalid("No command was given")
+            raise Invalid('No command was given: set "command" in the exec request')
         if any(
             "\0" in text
             for text in (*request.command, request.directory, *request.environment, *request.environment.values())
@@ -88,7 +88,7 @@ class ExecSession:
         if live is None or not live.running.alive:
             raise Invalid("Container is not running.")
         if live.is_frozen:
-            raise Invalid("Container is frozen.")
+            raise Invalid('Container is frozen. Resume it with "lxc start" first')
         self._running = live.running
         self._threads = f"commands of {instance.id}"  # Separate from the threads that may block on its files.
 

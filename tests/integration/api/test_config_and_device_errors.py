@@ -56,7 +56,7 @@ NOT_LXC = {
     '"lxc.prlimit.[limit name]"',
     "lxc.net.0.type = phys": "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed",
     "lxc.net.0.ipv4.other = x": "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed",
-    "lxc.no.such = 1": "Failed to load raw.lxc",
+    "lxc.no.such = 1": "Failed to load raw.lxc...",
 }
 NO_IDMAP = {
     "both 1000": "invalid raw.idmap line both 1000",
@@ -64,7 +64,7 @@ NO_IDMAP = {
     "uid a 1": "invalid raw.idmap range a",
     "uid 1 b": "invalid raw.idmap range b",
     "uid 1-2 1": "idmap ranges of different sizes uid 1-2 1",
-    "uid 100000 5": "Host id is in the range of subids",
+    "uid 100000 5": "Host id is in the range of subids...",
 }
 
 
@@ -239,7 +239,7 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
     several("Invalid device type for device 'd'", d={"type": "printer"}),
     *(device(f"Invalid device configuration key for {kind}: no.such", kind, no__such="1") for kind in TYPES),
     device("Invalid device configuration key for none: path", "none", path="/x"),
-    nic("Missing nic type", nictype=""),
+    nic("Missing nic type...", nictype=""),
     nic("Bad nic type: carrier", nictype="carrier"),
     *(nic(f"Missing parent for {kind} type nic", nictype=kind) for kind in ("bridged", "macvlan", "physical", "sriov")),
     *(nic("Unsupported suffix: MB", **{f"limits.{way}": "1MB"}) for way in ("ingress", "egress", "max")),
@@ -272,7 +272,7 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
         d={"type": "disk", "path": "/mnt", "source": "/tmp"},
         e={"type": "disk", "path": "/mnt", "source": "/"},
     ),
-    several("More than one root device found.", d=ROOT),
+    several("More than one root device found...", d=ROOT),
     several("The container's root device is missing the pool property.", root={"type": "disk", "path": "/"}),
     *(
         device('Unix device entry is missing the required "source" or "path" property.', kind)
@@ -289,7 +289,7 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
         for name in ("productid", "vendorid")
     ),
     device("Invalid PCI address (no device found): x", "gpu", pci="x"),
-    device("Missing nic type", "infiniband"),
+    device("Missing nic type...", "infiniband"),
     device("Bad nic type: bridged", "infiniband", nictype="bridged"),
     device(
         "Invalid value, must be either 8 or 20 bytes of hex separated by colons",
@@ -310,8 +310,8 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
     *(proxy(DAC, **{name: "1"}) for name in ("uid", "gid", "mode")),
     proxy(DAC, listen="unix:@abstract", uid="1"),
     proxy("The PROXY header can only be sent to tcp servers", proxy_protocol="true", connect="unix:/x"),
-    proxy("Only host-bound proxies can use NAT", nat="true"),
-    proxy("Only host-bound proxies can use NAT", nat="true", bind="container"),
+    proxy("Only host-bound proxies can use NAT...", nat="true"),
+    proxy("Only host-bound proxies can use NAT...", nat="true", bind="container"),
     proxy("Proxying tcp <-> udp is not supported when using NAT", nat="true", bind="host", connect="udp:127.0.0.1:80"),
     *(proxy("Invalid value for a boolean: maybe", **{name: "maybe"}) for name in ("nat", "proxy_protocol")),
     proxy('Invalid binding side given. Must be "host" or "container".', bind="sideways"),

@@ -85,14 +85,14 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
     ErrorCase("POST", f"{I}/@image", {}, 501, "not implemented"),
     ErrorCase("POST", f"{I}/@image/refresh", {}, OP, "Image source not found: '...' has no update source"),
     ErrorCase("POST", I, b"{", 400, "...", {"Content-Type": "application/json"}),
-    ErrorCase("POST", I, {}, 500, "Invalid images JSON"),
-    source(500, "Invalid images JSON", type="dance"),
-    *(source(OP, "No source provided", type=kind) for kind in ("container", "snapshot")),
-    source(OP, "Not a snapshot", type="snapshot", name="off"),
-    source(OP, "This is a snapshot", type="container", name="off/s0"),
+    ErrorCase("POST", I, {}, 500, "Invalid images JSON..."),
+    source(500, "Invalid images JSON...", type="dance"),
+    *(source(OP, "No source provided...", type=kind) for kind in ("container", "snapshot")),
+    source(OP, "Not a snapshot...", type="snapshot", name="off"),
+    source(OP, "This is a snapshot...", type="container", name="off/s0"),
     source(404, "Container 'nobody' not found", type="container", name="nobody"),
     source(OP, "Snapshot 'nobody' not found", type="snapshot", name="off/nobody"),
-    source(OP, "Cannot export a running container as an image", type="container", name="run"),
+    source(OP, "Cannot export a running container as an image...", type="container", name="run"),
     ErrorCase(
         "POST",
         I,
@@ -110,12 +110,12 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
     source(
         OP, "must specify one of alias or fingerprint for init from image", type="image", server="https://127.0.0.1:1"
     ),
-    source(OP, "Missing URL", type="url"),
+    source(OP, "Missing URL...", type="url"),
     upload(f"fingerprints don't match, got ... expected {NOBODY}", GOOD, X_LXD_fingerprint=NOBODY),
     upload("Could not extract image metadata.yaml from tar: ...", tarball(None)),
     upload("Could not parse metadata.yaml: ...", tarball(b"{")),
-    upload("Missing creation date.", tarball(b"architecture: x86_64\n")),
-    upload("Unsupported compression", b"no image"),
+    upload("Missing creation date...", tarball(b"architecture: x86_64\n")),
+    upload("Unsupported compression...", b"no image"),
     upload("Invalid multipart image", b"--x--\r\n", Content_Type="multipart/form-data; boundary=x"),
     upload(
         "Invalid multipart image",
@@ -132,15 +132,15 @@ def test_duplicate_image_error(server: Daemon, names: dict[str, str], image: byt
 
 
 @error_cases(
-    ErrorCase("POST", A, {"name": "", "target": "@image"}, 400, "name and target are required"),
-    ErrorCase("POST", A, {"name": "c"}, 400, "name and target are required"),
+    ErrorCase("POST", A, {"name": "", "target": "@image"}, 400, "name and target are required..."),
+    ErrorCase("POST", A, {"name": "c"}, 400, "name and target are required..."),
     ErrorCase("POST", A, {"name": "a", "target": "@image"}, 409, "Alias 'a' already exists"),
     ErrorCase("POST", A, {"name": "c", "target": NOBODY}, 404, "Image '...' not found"),
     *(
         ErrorCase(method, f"{A}/no/body", {"name": "c"}, 404, "Image alias 'no/body' not found")
         for method in ("GET", "PUT", "PATCH", "POST", "DELETE")
     ),
-    ErrorCase("PUT", f"{A}/a", {"description": "x"}, 400, "The target field is required"),
+    ErrorCase("PUT", f"{A}/a", {"description": "x"}, 400, "The target field is required..."),
     ErrorCase("PUT", f"{A}/a", {"target": NOBODY}, 404, "Image '...' not found"),
     *(
         ErrorCase(method, f"{A}/a", {}, 412, "ETag doesn't match: ... vs abc", {"If-Match": "abc"})
@@ -154,7 +154,7 @@ def test_alias_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> 
 
 
 @error_cases(
-    ErrorCase("POST", P, {}, 400, "No name provided"),
+    ErrorCase("POST", P, {}, 400, "No name provided..."),
     ErrorCase("POST", P, {"name": "free"}, 400, "The profile already exists"),
     ErrorCase("POST", P, {"name": "a/b"}, 400, "Profile names may not contain slashes"),
     *(ErrorCase("POST", P, {"name": name}, 400, f"Invalid profile name '{name}'") for name in (".", "..")),
@@ -186,9 +186,9 @@ def test_alias_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> 
     ErrorCase("POST", f"{P}/default", {"name": "x"}, 403, "The 'default' profile cannot be renamed"),
     ErrorCase("POST", f"{P}/free", {"name": "used"}, 409, "Name 'used' already in use"),
     ErrorCase("POST", f"{P}/free", {"name": "a/b"}, 400, "Profile names may not contain slashes"),
-    ErrorCase("POST", f"{P}/free", {"name": ""}, 400, "No name provided"),
+    ErrorCase("POST", f"{P}/free", {"name": ""}, 400, "No name provided..."),
     ErrorCase("DELETE", f"{P}/default", None, 403, "The 'default' profile cannot be deleted"),
-    ErrorCase("DELETE", f"{P}/used", None, 400, "Profile is currently in use"),
+    ErrorCase("DELETE", f"{P}/used", None, 400, "Profile is currently in use..."),
 )
 def test_profile_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
     row.check(server, names)
@@ -203,7 +203,9 @@ def test_profile_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -
     ErrorCase("DELETE", f"{O}/@task", None, 400, "This operation can't be cancelled"),
     ErrorCase("GET", f"{O}/@socket/websocket", None, 500, "missing secret", UPGRADE),
     ErrorCase("GET", f"{O}/@socket/websocket?secret=wrong", None, 500, "permission denied", UPGRADE),
-    ErrorCase("GET", f"{O}/@task/websocket?secret=x", None, 500, "Only websocket operations can be connected", UPGRADE),
+    ErrorCase(
+        "GET", f"{O}/@task/websocket?secret=x", None, 500, "Only websocket operations can be connected...", UPGRADE
+    ),
     ErrorCase("GET", f"{O}/nobody/websocket", None, 400, "missing secret", UPGRADE),
     ErrorCase("GET", f"{O}/nobody/websocket?secret=x", None, 404, "not found", UPGRADE),
 )

@@ -69,13 +69,13 @@ def migration(code: int, words: str, name: str = "x", **more: Any) -> ErrorCase:
     create(400, "unknown source type dance", source={"type": "dance"}),
     create(400, "unknown source type ", source={}),
     create(OP, "Requested profile 'nobody' doesn't exist", profiles=["nobody"]),
-    create(OP, "Duplicate profile found in request", profiles=["default", "default"]),
+    create(OP, "Duplicate profile found in request...", profiles=["default", "default"]),
     create(
         OP, "The container's root device is missing the pool property.", devices={"root": {"type": "disk", "path": "/"}}
     ),
     create(OP, 'The "nobody" storage pool doesn\'t exist.', devices={"root": ROOT | {"pool": "nobody"}}),
-    create(OP, "No root device could be found.", profiles=[]),
-    create(OP, "More than one root device found.", profiles=["default", "second"]),
+    create(OP, "No root device could be found...", profiles=[]),
+    create(OP, "More than one root device found...", profiles=["default", "second"]),
     create(OP, "Requested architecture isn't supported by this host", architecture="s390x"),
     create(500, "Architecture isn't supported: vax", architecture="vax"),
     create(400, "Bad instance type: a:b:c", instance_type="a:b:c"),
@@ -92,7 +92,7 @@ def migration(code: int, words: str, name: str = "x", **more: Any) -> ErrorCase:
     image(400, "No matching image could be found", properties={"os": "no such"}),
     image(404, "Image alias 'nobody' not found", alias="nobody"),
     image(404, "Image '0123456789' not found", fingerprint="0123456789"),
-    create(400, "must specify a source container", source={"type": "copy"}),
+    create(400, "must specify a source container...", source={"type": "copy"}),
     create(404, "Container 'nobody' not found", source={"type": "copy", "source": "nobody"}),
     *(
         create(404, "Snapshot '...' not found", source={"type": "copy", "source": source})
@@ -148,7 +148,7 @@ RELY = "Update will cause the container to rely on a profile's root disk device 
         ErrorCase(method, f"{C}/nobody", b"{", 404, "Container 'nobody' not found", {"If-Match": "abc"})
         for method in ("PUT", "PATCH")
     ),
-    ErrorCase("PATCH", f"{C}/off", {"restore": "s0"}, 400, "Can't call PATCH in restore mode."),
+    ErrorCase("PATCH", f"{C}/off", {"restore": "s0"}, 400, "Can't call PATCH in restore mode..."),
     *update("Profile doesn't exist: nobody", profiles=["nobody"]),
     *update("Unknown configuration key: no.such", config={"no.such": "1"}),
     ErrorCase("PUT", f"{C}/bare", {"profiles": ["rootless"]}, OP, f"{RELY} none was found."),
@@ -172,7 +172,7 @@ RELY = "Update will cause the container to rely on a profile's root disk device 
     ),
     ErrorCase("DELETE", f"{C}/run", None, 400, "container is running"),
     ErrorCase("DELETE", f"{C}/ice", None, 400, "container is running"),
-    ErrorCase("DELETE", f"{C}/safe", None, OP, "Container is protected"),
+    ErrorCase("DELETE", f"{C}/safe", None, OP, "Container is protected..."),
     ErrorCase("POST", f"{C}/off", {"name": "run"}, 409, "Name 'run' already in use"),
     ErrorCase("POST", f"{C}/run", {"name": "x"}, OP, "Renaming of running container not allowed"),
     *(ErrorCase("POST", f"{C}/off", {"name": name}, OP, "Invalid container name") for name in ("-a", "", "a/b")),
@@ -197,7 +197,7 @@ def state(name: str, code: int, words: str, action: str, **more: object) -> Erro
     ErrorCase("PUT", f"{C}/off/state", {"action": "stop", "timeout": "soon"}, 400, "..."),
     state("run", OP, "The container is already running", "start"),
     state("ice", OP, "The container is already running", "start"),
-    state("off", OP, "Container has no existing state to restore.", "start", stateful=True),
+    state("off", OP, "Container has no existing state to restore...", "start", stateful=True),
     state("off", OP, "The container is already stopped", "stop"),
     state("off", OP, "The container is already stopped", "stop", force=True),
     state("off", OP, "The container is already stopped", "restart"),
@@ -252,7 +252,7 @@ def test_snapshot_and_backup_errors(server: Daemon, names: dict[str, str], row: 
 @error_cases(
     ErrorCase("POST", f"{C}/nobody/exec", {"command": ["true"]}, 404, "Container 'nobody' not found"),
     ErrorCase("POST", f"{C}/off/exec", {"command": ["true"]}, 400, "Container is not running."),
-    ErrorCase("POST", f"{C}/ice/exec", {"command": ["true"]}, 400, "Container is frozen."),
+    ErrorCase("POST", f"{C}/ice/exec", {"command": ["true"]}, 400, "Container is frozen..."),
     ErrorCase("POST", f"{C}/run/exec", {"command": "true"}, 400, "..."),
     *(
         ErrorCase(
@@ -266,7 +266,7 @@ def test_snapshot_and_backup_errors(server: Daemon, names: dict[str, str], row: 
     ),
     ErrorCase("POST", f"{C}/nobody/console", {}, 404, "Container 'nobody' not found"),
     ErrorCase("POST", f"{C}/off/console", {}, 400, "Container is not running"),
-    ErrorCase("POST", f"{C}/ice/console", {}, 400, "Container is frozen"),
+    ErrorCase("POST", f"{C}/ice/console", {}, 400, "Container is frozen..."),
     *(
         ErrorCase(method, f"{C}/nobody/console", None, 404, "Container 'nobody' not found")
         for method in ("GET", "DELETE")
@@ -301,7 +301,7 @@ def post(name: str, path: str, code: int, words: str, body: bytes = b"", **heade
 
 @error_cases(
     *(
-        ErrorCase(method, f"{C}/{name}/files", b"", 400, "missing path argument")
+        ErrorCase(method, f"{C}/{name}/files", b"", 400, "missing path argument...")
         for method in ("GET", "POST", "DELETE")
         for name in ("run", "off")
     ),
@@ -348,14 +348,14 @@ T = f"{M}/templates"
         ErrorCase(method, f"{C}/nobody/metadata/templates?path=a", b"", 404, "Container 'nobody' not found")
         for method in ("GET", "POST", "PUT", "DELETE")
     ),
-    *(ErrorCase(method, T, b"", 400, "missing path argument") for method in ("POST", "PUT", "DELETE")),
+    *(ErrorCase(method, T, b"", 400, "missing path argument...") for method in ("POST", "PUT", "DELETE")),
     *(
-        ErrorCase(method, f"{T}?path={name}", b"x", 500, "Invalid template filename")
+        ErrorCase(method, f"{T}?path={name}", b"x", 500, "Invalid template filename...")
         for method in ("GET", "POST", "PUT", "DELETE")
         for name in ("a/b", "../metadata.yaml")
     ),
     *(ErrorCase(method, f"{T}?path=nobody", None, 404, "Path 'nobody' not found") for method in ("GET", "DELETE")),
-    ErrorCase("POST", f"{T}?path=hostname.tpl", b"x", 400, "Template already exists"),
+    ErrorCase("POST", f"{T}?path=hostname.tpl", b"x", 400, "Template already exists..."),
 )
 def test_metadata_and_template_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
     row.check(server, names)

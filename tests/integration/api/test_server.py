@@ -187,7 +187,7 @@ def test_profile_used_by_lists_containers(server: Daemon) -> None:
     assert server.get("/1.0/profiles/worn")["used_by"] == []
     server.post("/1.0/containers", {"name": "wearer", "profiles": ["default", "worn"], "source": {"type": "none"}})
     assert server.get("/1.0/profiles/worn")["used_by"] == ["/1.0/containers/wearer"]
-    with pytest.raises(ApiError, match="^Profile is currently in use$"):
+    with pytest.raises(ApiError, match="^Profile is currently in use"):
         server.delete("/1.0/profiles/worn")
     server.post("/1.0/profiles/worn", {"name": "worn-out"})
     assert server.get("/1.0/containers/wearer")["profiles"] == ["default", "worn-out"]
@@ -274,7 +274,7 @@ def test_invalid_input_returns_error_and_changes_nothing(
     if method != "HEAD":
         envelope = json.loads(response)
         assert envelope["type"] == "error" and envelope["error_code"] == code
-        assert envelope["error"] if not words else envelope["error"] == words
+        assert envelope["error"] and envelope["error"].startswith(words)
         assert "Traceback" not in envelope["error"]
         assert headers["content-type"] == "application/json"
     assert (server.get("/1.0/profiles?recursion=1"), server.get("/1.0")["config"]) == before

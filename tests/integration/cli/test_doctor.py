@@ -97,7 +97,7 @@ def offline_doctor(directory: Path, fault: str = "true", *prefix: str) -> list[A
     assert done.returncode == 4, done.stderr
     report = json.loads(done.stdout)
     assert report["findings"][0]["type"] == "Daemon is not responding"
-    assert report["skipped"]["members"] == "it needs the daemon"
+    assert report["skipped"]["members"] == "the check requires a running daemon"
     return list(report["findings"])
 
 

@@ -285,7 +285,7 @@ def test_failed_hotplug_does_not_block_other_devices(make: ContainerFactory, sha
 def test_missing_usb_device_is_tolerated_but_missing_gpu_fails(make: ContainerFactory) -> None:
     box = make(devices={"stick": {"type": "usb", "vendorid": "ffff", "required": "true"}})
     assert not box.has_path("/dev/bus/usb")
-    with pytest.raises(ApiError, match="^Failed to detect requested GPU device$"):
+    with pytest.raises(ApiError, match="^Failed to detect requested GPU device"):
         box.add_devices(card={"type": "gpu", "vendorid": "0000"})
     assert "card" not in box.api.get(box.url)["devices"]
 

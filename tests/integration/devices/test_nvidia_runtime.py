@@ -39,7 +39,7 @@ def test_nvidia_hook_installs_driver_files(server: Daemon, image: bytes, tools: 
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": "card", "source": source, "config": {"nvidia.runtime": "true"}})
     try:
-        with pytest.raises(ApiError, match=r"^The NVIDIA container tools couldn't be found$"):
+        with pytest.raises(ApiError, match=r"^The NVIDIA container tools couldn't be found"):
             server.put("/1.0/containers/card/state", {"action": "start"})
         (tools / "nvidia-container-cli").write_text(_TOOL)
         (tools / "nvidia-container-cli").chmod(0o755)

@@ -176,7 +176,7 @@ def test_gpu_is_selected_by_ids_or_pci_address(box: Box) -> None:
         box.plug(card={"type": "none"})
         assert box.output(f"ls /dev/dri/{card.name}") == ""
     for choice in ({"vendorid": "0000"}, {"vendorid": vendor, "productid": "0000"}, {"id": "77"}):
-        with pytest.raises(ApiError, match="^Failed to detect requested GPU device$"):
+        with pytest.raises(ApiError, match="^Failed to detect requested GPU device"):
             box.plug(card={"type": "gpu", **choice})
     box.plug(card={"type": "gpu"})
     box.change("restart")

@@ -249,7 +249,7 @@ def test_download_cannot_fill_disk(site: https_server.HttpsSite, member: Daemon)
     run("mkdir", "-p", directory)
     run(*present, "mount", "-t", "tmpfs", "-o", "size=3m", "none", directory)
     try:
-        with pytest.raises(ApiError, match="it would use more than half of the free disk space"):
+        with pytest.raises(ApiError, match="the image would use more than half of the free disk space"):
             member.post(IMAGES, {"source": SimplestreamsRemote(site, "/large").source(alias="bb")})
     finally:
         run(*present, "umount", directory)

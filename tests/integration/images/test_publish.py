@@ -67,7 +67,7 @@ def test_container_and_snapshot_are_published(server: Daemon, container: str, pu
 
 def test_snapshot_of_running_container_is_published(server: Daemon, container: str, published: Any) -> None:
     server.put(f"/1.0/containers/{container}/state", {"action": "start"})
-    with pytest.raises(ApiError, match="^Cannot export a running container as an image$"):
+    with pytest.raises(ApiError, match="^Cannot export a running container as an image"):
         published("container", container)
     server.lxc("publish", f"{container}/before", "--alias", "then", "os=Then")
     fingerprint = server.get(f"{IMAGES}/aliases/then")["target"]
@@ -104,7 +104,7 @@ def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container:
     ]:
         with pytest.raises(ApiError) as refusal:
             published(kind, name)
-        assert str(refusal.value) == words
+        assert str(refusal.value).startswith(words)
 
 
 def test_metadata_with_yaml_aliases_is_rejected(server: Daemon, container: str, published: Any) -> None:

@@ -218,7 +218,7 @@ def tarball(**texts: str) -> bytes:
 @pytest.mark.parametrize(
     ("content", "code", "words"),
     [
-        (b"no tarball", 400, "^Unsupported compression$"),
+        (b"no tarball", 400, "^Unsupported compression"),
         (tarball(other="x"), 400, r"^Backup is missing index\.yaml$"),
         (tarball(index_yaml="- a list"), 400, r"^Could not parse the backup's index\.yaml: "),
         (tarball(index_yaml="name: x"), 400, r"^Backup is missing backup\.yaml$"),

@@ -101,7 +101,7 @@ def test_syscalls_are_filtered(boxes: Any) -> None:
 @pytest.mark.extension("container_protection_delete")
 def test_delete_protection_holds_until_unset(boxes: Any) -> None:
     box = boxes(start=False, config={"security.protection.delete": "true"})
-    with pytest.raises(ApiError, match=r"^Container is protected$"):
+    with pytest.raises(ApiError, match=r"^Container is protected"):
         box.api.delete(box.url)
     box.api.patch(box.url, {"config": {"security.protection.delete": "false"}})
     box.api.delete(box.url)
@@ -133,7 +133,7 @@ def test_raw_idmap_maps_host_id(boxes: Any) -> None:
         "uid 1-2 1": "idmap ranges of different sizes uid 1-2 1",
         f"uid {box.config()['volatile.idmap.base']} 5": "Host id is in the range of subids",
     }.items():
-        with pytest.raises(ApiError, match=f"^{words}$"):
+        with pytest.raises(ApiError, match=f"^{words}"):
             box.api.patch(box.url, {"config": {"raw.idmap": line}})
 
 

@@ -135,7 +135,7 @@ def test_clean_stop_times_out_and_forced_stop_overrides_it(server: Daemon, name:
     init = server.get(f"/1.0/containers/{name}/state")["pid"]
     subprocess.run(["kill", "-STOP", str(init)], check=True)
     change(server, name, "freeze")
-    with pytest.raises(ApiError, match="^shutting down the container failed$"):
+    with pytest.raises(ApiError, match="^shutting down the container failed"):
         change(server, name, "stop", timeout=1)
     assert server.get(f"/1.0/containers/{name}")["status"] == "Running"  # The stop thawed the container.
     waiting = server.request("PUT", f"/1.0/containers/{name}/state", {"action": "stop", "timeout": -1})
@@ -251,7 +251,7 @@ def test_copy_keeps_files_and_gets_new_mac_address(server: Daemon, name: str) ->
 
 def test_protected_container_cannot_be_deleted(server: Daemon, name: str) -> None:
     create(server, name, config={"security.protection.delete": "true"})
-    with pytest.raises(ApiError, match="^Container is protected$"):
+    with pytest.raises(ApiError, match="^Container is protected"):
         server.delete(f"/1.0/containers/{name}")
     server.patch(f"/1.0/containers/{name}", {"config": {"security.protection.delete": "false"}})
 

@@ -137,7 +137,7 @@ def test_invalid_copy_fails_with_lxd_error_message(server: Daemon, name: str) ->
     ]:
         with pytest.raises(ApiError) as refusal:
             copy(server, source, f"{name}-copy", **more)
-        assert str(refusal.value) == words
+        assert str(refusal.value).startswith(words)
     with pytest.raises(ApiError, match=f"^Container '{name}' already exists$"):
         copy(server, name, name)
     assert server.request("GET", f"/1.0/containers/{name}-copy")[0] == 404

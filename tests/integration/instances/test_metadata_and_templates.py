@@ -41,7 +41,7 @@ def test_metadata_and_templates_are_edited_through_any_member(cluster: Cluster, 
     assert first.get(url(container)) == changed
     before = first.get(f"{url(container)}/templates")
     first.call("POST", url(container, "mine.tpl"), b"{{ properties.greeting }} from {{ container.name }}\n")
-    with pytest.raises(ApiError, match="^Template already exists$"):
+    with pytest.raises(ApiError, match="^Template already exists"):
         first.call("POST", url(container, "mine.tpl"), b"x")
     assert third.get(f"{url(container)}/templates") == sorted([*before, "mine.tpl"])
     assert content(third, container, "mine.tpl") == b"{{ properties.greeting }} from {{ container.name }}\n"
@@ -84,7 +84,7 @@ def test_invalid_template_request_fails_with_lxd_error_message(cluster: Cluster,
     ]:
         for member in (cluster[1], cluster[2]):
             status, _, body = member.request(method, path, b"" if method in ("POST", "PUT") else None)
-            assert (status, json.loads(body)["error"]) == (code, words)
+            assert status == code and json.loads(body)["error"].startswith(words)
 
 
 def test_template_symlink_is_not_followed(cluster: Cluster, container: str) -> None:

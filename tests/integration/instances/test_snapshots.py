@@ -160,7 +160,7 @@ def test_invalid_snapshot_request_fails_with_lxd_error_message(server: Daemon, n
     ]:
         with pytest.raises(ApiError) as refusal:
             server.call(method, path, body)
-        assert str(refusal.value) == words
+        assert str(refusal.value).startswith(words)
     assert snapshots(server, name) == ["before", "other"]
 
 
@@ -169,7 +169,7 @@ def test_delete_protection_does_not_cover_snapshots(server: Daemon, name: str) -
     server.patch(f"/1.0/containers/{name}", {"config": {"security.protection.delete": "true"}})
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     assert server.request("DELETE", f"/1.0/containers/{name}")[0] == 202
-    with pytest.raises(ApiError, match="^Container is protected$"):
+    with pytest.raises(ApiError, match="^Container is protected"):
         server.delete(f"/1.0/containers/{name}")
     server.delete(f"/1.0/containers/{name}/snapshots/before")
     assert mark(server, name) == "first" and snapshots(server, name) == []

@@ -436,7 +436,7 @@ async def test_connecting_to_finished_operation_is_rejected(tmp_path: Path) -> N
         operation = site.node.operations.create(kind="websocket", description="", run=run, sockets=sockets)
         await operation.wait()
         refused = await (await site.connect()).upgrade(f"{operation.url}/websocket?secret={sockets.secrets['0']}")
-        assert (refused.status, refused.json["error"]) == (500, "Only running operations can be connected")
+        assert refused.status == 500 and refused.json["error"].startswith("Only running operations can be connected")
 
 
 def test_secret_is_64_hex_digits_and_must_match_fully() -> None:

@@ -232,5 +232,5 @@ def test_raw_idmap_entry_changes_only_its_range(first: int, length: int, kind: s
 
 
 def test_raw_idmap_host_id_must_be_outside_subid_range() -> None:
-    with pytest.raises(ValueError, match="^Host id is in the range of subids$"):
+    with pytest.raises(ValueError, match="^Host id is in the range of subids"):
         idmap.insert(Range(1000, 100).full_map(), [Entry(True, False, 1050, 5, 1)])

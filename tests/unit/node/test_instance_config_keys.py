@@ -81,7 +81,7 @@ def test_size_scales_with_suffix(number: int, suffix: str) -> None:
 def test_invalid_container_config_gives_lxd_error(key: str, value: str, words: str) -> None:
     with pytest.raises(InvalidKey) as caught:
         validate_config({key: value})
-    assert str(caught.value) == words
+    assert str(caught.value).startswith(words)
 
 
 def test_empty_value_is_valid_for_every_key() -> None:
@@ -131,13 +131,13 @@ def test_cpu_allowance_is_percentage_or_quota() -> None:
 def test_invalid_device_gives_lxd_error(device: dict[str, str], words: str) -> None:
     with pytest.raises(ValueError) as caught:
         validate_devices({"d": device})
-    assert str(caught.value) == words
+    assert str(caught.value).startswith(words)
 
 
 def test_expanded_devices_require_root_disk() -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     validate_devices({"root": root}, expanded=True)
-    with pytest.raises(ValueError, match=r"^No root device could be found\.$"):
+    with pytest.raises(ValueError, match=r"^No root device could be found\."):
         validate_devices({}, expanded=True)
 
 
