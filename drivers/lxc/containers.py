@@ -487,7 +487,7 @@ def _title(pid: int) -> str:
     return next(iter(read_strings(pid, "cmdline")), b"").decode(errors="replace")
 
 
-_LOG_LINE = re.compile(r"^lxc \S+ \S+ ERROR +(?P<where>\S+) - \S+ - (?P<words>.*)$")
+_LOG_LINE = re.compile(r"^lxc \S+ \S+ ERROR +(?P<where>\S+) - \S+ - (?P<message>.*)$")
 
 
 def _first_log_error(file: Path) -> str:
@@ -496,5 +496,5 @@ def _first_log_error(file: Path) -> str:
         return ""
     for line in file.read_text(errors="replace").splitlines():
         if match := _LOG_LINE.match(line):
-            return match["words"]
+            return match["message"]
     return ""

@@ -93,10 +93,10 @@ def _fill(server: Daemon, files: int) -> None:
             _write(server, number)
 
 
-def _timed(cluster: Cluster, target: Daemon, *words: str) -> tuple[float, ...]:
+def _timed(cluster: Cluster, target: Daemon, *arguments: str) -> tuple[float, ...]:
     """Run an `lxc` command and return its duration in seconds, the bytes sent and the bytes used on the target."""
     before, started = cluster.switch.bytes_transferred(1), time.monotonic()
-    cluster[1].lxc(*words, timeout=600)
+    cluster[1].lxc(*arguments, timeout=600)
     seconds, sent = time.monotonic() - started, cluster.switch.bytes_transferred(1) - before
     return seconds, sent, target.get("/1.0/storage-pools/to/resources")["space"]["used"]
 

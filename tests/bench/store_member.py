@@ -78,10 +78,10 @@ class Member:
                 for line in lines:
                     print(json.dumps(await self._answer(line.decode().split())), flush=True)
 
-    async def _answer(self, words: list[str]) -> object:
-        if words == ["leads"]:
+    async def _answer(self, arguments: list[str]) -> object:
+        if arguments == ["leads"]:
             return self._log.is_leader
-        _measure, clients, seconds, size = words
+        _measure, clients, seconds, size = arguments
         took: list[float] = []
         async with trio.open_nursery() as nursery:
             for client in range(int(clients)):

@@ -72,8 +72,8 @@ class Matrix:
         self._client = neighbours.lxd_node
         self._count = 0
         for name, address in neighbours.addresses.items():
-            words = (name, f"https://{address}", "--accept-certificate", f"--password={PASSWORD}")
-            self._client.lxc("remote", "add", *words)
+            arguments = (name, f"https://{address}", "--accept-certificate", f"--password={PASSWORD}")
+            self._client.lxc("remote", "add", *arguments)
 
     def run_scenario(self, way: Scenario) -> str:
         """Run a scenario and describe its outcome."""
@@ -89,9 +89,9 @@ class Matrix:
 
     def _ask(self, way: Scenario, goods: Transferable) -> str:
         """Run the copy and return its error message, or "" on success."""
-        words = (*goods.copy, goods.address(way.source), goods.target(way.target), "--mode", way.mode)
+        arguments = (*goods.copy, goods.address(way.source), goods.target(way.target), "--mode", way.mode)
         try:
-            done = self._client.lxc(*words, check=False)
+            done = self._client.lxc(*arguments, check=False)
         except subprocess.TimeoutExpired:
             return "no answer within 60 s"
         return done.stderr.decode().strip().replace("\n", "; ") or "failed" if done.returncode else ""
@@ -160,9 +160,9 @@ def _run_all(matrix: Matrix, chosen: list[Scenario]) -> int:
     return faults
 
 
-def main(words: list[str]) -> int:
+def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Clean up on SIGTERM too.
-    chosen = [way for way in scenarios() if set(words) <= set(str(way).split())]
+    chosen = [way for way in scenarios() if set(arguments) <= set(str(way).split())]
     directory = Path(tempfile.mkdtemp(prefix="lxd-node-matrix-"))
     directory.chmod(0o711)
     neighbours = InteropPair(directory, f"lm{os.getpid():x}", "10.97.2")

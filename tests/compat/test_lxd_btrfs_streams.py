@@ -19,8 +19,8 @@ LARGE = os.urandom(20 << 20)
 def remotes(neighbours: InteropPair, peers: dict[str, Daemon]) -> None:
     """Add both servers by name as remotes of lxd-node's client."""
     for name, address in neighbours.addresses.items():
-        words = (name, f"https://{address}", "--accept-certificate", f"--password={PASSWORD}")
-        peers["lxd-node"].lxc("remote", "add", *words)
+        arguments = (name, f"https://{address}", "--accept-certificate", f"--password={PASSWORD}")
+        peers["lxd-node"].lxc("remote", "add", *arguments)
 
 
 @pytest.fixture(autouse=True)

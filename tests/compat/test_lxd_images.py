@@ -66,8 +66,8 @@ def test_image_is_pushed(
     client = neighbours.lxd_node
     client.lxc("remote", "remove", "target", check=False)
     client.lxc("remote", "remove", "source", check=False)
-    words = ("--accept-certificate", "--password", PASSWORD)
-    client.lxc("remote", "add", "target", f"https://{neighbours.addresses[target]}", *words)
+    arguments = ("--accept-certificate", "--password", PASSWORD)
+    client.lxc("remote", "add", "target", f"https://{neighbours.addresses[target]}", *arguments)
     client.lxc("remote", "add", "source", f"unix://{one.socket}")
     client.lxc("image", "copy", "source:bb", "target:", "--copy-aliases", "--mode", mode)
     fingerprint = other.get(f"{IMAGES}/aliases/bb")["target"]

@@ -24,8 +24,8 @@ def group() -> Iterator[Path]:
 @pytest.mark.skipif(UNIFIED is None, reason="this host has no cgroup v2 hierarchy")
 def test_only_allowed_devices_can_be_used(group: Path, tmp_path: Path) -> None:
     def can(line: str) -> bool:
-        words = ("sh", "-c", f"echo $$ > {group}/cgroup.procs && {line}")
-        return subprocess.run(words, capture_output=True).returncode == 0
+        arguments = ("sh", "-c", f"echo $$ > {group}/cgroup.procs && {line}")
+        return subprocess.run(arguments, capture_output=True).returncode == 0
 
     restrict(str(group), ["c *:* m", "c 1:5 r", "c 1:3 rwm", "c 136:* rwm"])
     assert can("head -c 1 /dev/zero") and can("echo > /dev/null")

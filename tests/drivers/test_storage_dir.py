@@ -19,7 +19,7 @@ async def test_non_empty_source_is_rejected_and_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "words"),
+    ("source", "message"),
     [
         ("relative", 'invalid "source" property'),
         ("{state}/images", "DIR storage pool requests in LXD directory"),
@@ -27,10 +27,10 @@ async def test_non_empty_source_is_rejected_and_kept(tmp_path: Path) -> None:
         ("{state}/storage-pools/p2", "are only valid under"),
     ],
 )
-async def test_invalid_source_paths_are_rejected(tmp_path: Path, source: str, words: str) -> None:
+async def test_invalid_source_paths_are_rejected(tmp_path: Path, source: str, message: str) -> None:
     state = tmp_path / "state"
     pool = find("dir")(state, "p1", {"source": source.format(state=state)})
-    with pytest.raises(DriverError, match=words):
+    with pytest.raises(DriverError, match=message):
         await pool.create()
     assert not state.exists()
 

@@ -132,16 +132,16 @@ async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
         run("umount", "--lazy", str(state))
 
 
-async def assert_refuses(pool: Driver, words: str) -> None:
+async def assert_refuses(pool: Driver, message: str) -> None:
     with pytest.raises(OSError):
         write(pool.path(C1) / "more", bytes(MIB))
     for work in (partial(pool.create_volume, C2), partial(pool.restore_volume, SNAPSHOT, C1)):
-        with pytest.raises(DriverError, match=FULL + words):
+        with pytest.raises(DriverError, match=FULL + message):
             await work()
     monitor = UsageMonitor(lambda: [pool])
     await monitor.check()
     [warning] = monitor.warnings()
-    assert words in warning
+    assert message in warning
 
 
 @pytest.mark.lab

@@ -33,8 +33,8 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 def make(*names: str) -> None:
     for name in names:
-        words = ("--activate", "n", "--zero", "n", "--wipesignatures", "n", "--size", "8M", "--name", name)
-        subprocess.run(["lvcreate", *words, GROUP], check=True)
+        arguments = ("--activate", "n", "--zero", "n", "--wipesignatures", "n", "--size", "8M", "--name", name)
+        subprocess.run(["lvcreate", *arguments, GROUP], check=True)
 
 
 def volumes() -> list[str]:

@@ -44,9 +44,9 @@ async def made(directory: Path, name: str) -> AsyncIterator[Zfs]:
         await created.delete()
 
 
-def run(*words: str | Path) -> list[str]:
+def run(*arguments: str | Path) -> list[str]:
     """Run a command and return its output lines."""
-    return subprocess.run(words, check=True, capture_output=True, text=True).stdout.splitlines()
+    return subprocess.run(arguments, check=True, capture_output=True, text=True).stdout.splitlines()
 
 
 async def test_pool_with_damaged_zpool_can_be_deleted(tmp_path: Path) -> None:
@@ -97,18 +97,18 @@ def test_zfs_snapshot_directory_reveals_no_files(tmp_path: Path) -> None:
     script = "import sys, trio; from tests.drivers import test_storage_zfs as here; "
     script += "trio.run(here.look_for_older_states, sys.argv[1])"
     paths = f"PYTHONPATH={ROOT}:{os.environ.get('PYTHONPATH', '')}"
-    words = ("nsenter", "--target", "1", "--mount", "env", paths, sys.executable, "-c", script, tmp_path)
-    assert run(*words) == ["older []"]
+    arguments = ("nsenter", "--target", "1", "--mount", "env", paths, sys.executable, "-c", script, tmp_path)
+    assert run(*arguments) == ["older []"]
 
 
 async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Snapshots created by others are kept."""
     real = datasets.zfs
 
-    async def killed(*words: str) -> list[list[str]]:
-        if words[0] in ("clone", "destroy"):
+    async def killed(*arguments: str) -> list[list[str]]:
+        if arguments[0] in ("clone", "destroy"):
             raise DriverError("killed")
-        return await real(*words)
+        return await real(*arguments)
 
     async with made(tmp_path, "died") as pool:
         await pool.create_volume(C1)

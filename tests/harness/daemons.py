@@ -343,10 +343,10 @@ def processes_of(directory: Path) -> list[int]:
             is_host_root = entry.stat().st_uid == 0 and (entry / "ns/user").readlink() == user_namespace
             if not is_host_root and f"\nNSpid:\t{entry.name}\n".encode() not in (entry / "status").read_bytes():
                 continue  # A container process: reading its cmdline could block on its memory lock.
-            words = (entry / "cmdline").read_bytes() + b"\0" + (entry / "environ").read_bytes()
+            arguments = (entry / "cmdline").read_bytes() + b"\0" + (entry / "environ").read_bytes()
         except OSError:
             continue
-        if f"{_MARK}={directory}".encode() in words.split(b"\0") or mark in b" " + words.split(b"\0")[0]:
+        if f"{_MARK}={directory}".encode() in arguments.split(b"\0") or mark in b" " + arguments.split(b"\0")[0]:
             result.append(int(entry.name))
     return result
 

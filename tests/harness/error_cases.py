@@ -18,23 +18,23 @@ CONTAINERS = "/1.0/containers"
 class ErrorCase:
     """A request and its expected error. `code` is an HTTP status or `OPERATION`.
 
-    In `words`, the message, `...` matches any text. `@NAME` in the path, body and message is substituted by `check`.
+    In `message`, `...` matches any text. `@NAME` in the path, body and message is substituted by `check`.
     """
 
     method: str
     path: str
     body: Any
     code: int
-    words: str
+    message: str
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def check(self, server: Daemon, names: Mapping[str, str]) -> None:
         """Send the request and assert the exact status code and message."""
-        path, words, body = self.path, self.words, self.body
+        path, arguments, body = self.path, self.message, self.body
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body)
         for name, value in names.items():
-            path, words = path.replace(f"@{name}", value), words.replace(f"@{name}", value)
+            path, arguments = path.replace(f"@{name}", value), arguments.replace(f"@{name}", value)
             body = body.replace(f"@{name}", value) if isinstance(body, str) else body
         data = body.encode() if isinstance(body, str) else body
         status, headers, response = server.request(self.method, path, data, dict(self.headers))
@@ -46,11 +46,11 @@ class ErrorCase:
         else:
             assert (envelope["type"], envelope["error_code"]) == ("error", status), envelope
             output = envelope["error"]
-        beginning, dots, end = words.partition("...")
-        is_said = output.startswith(beginning) and output.endswith(end) if dots else output == words
-        assert is_said and status == self.code, f"{status} {output}"
+        beginning, dots, end = arguments.partition("...")
+        matches = output.startswith(beginning) and output.endswith(end) if dots else output == arguments
+        assert matches and status == self.code, f"{status} {output}"
 
 
 def error_cases(*table: ErrorCase) -> pytest.MarkDecorator:
     """Parametrize a test with the cases, using each request and message as the test ID."""
-    return pytest.mark.parametrize("row", table, ids=lambda row: f"{row.method} {row.path} {row.words}"[:110])
+    return pytest.mark.parametrize("row", table, ids=lambda row: f"{row.method} {row.path} {row.message}"[:110])

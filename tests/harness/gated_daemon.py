@@ -45,10 +45,10 @@ def closed_gate(directory: Path, steps: Sequence[str]) -> Iterator[Path]:
             file.truncate(0)
 
 
-def _gate_for(words: Sequence[object]) -> Path | None:
+def _gate_for(arguments: Sequence[object]) -> Path | None:
     gate = Path(f"{os.environ['LXD_DIR']}.gate")
     with suppress(FileNotFoundError):
-        if set(gate.read_text().split()) & set(words):
+        if set(gate.read_text().split()) & set(arguments):
             gate.write_text("")
             return gate
     return None

@@ -36,17 +36,17 @@ class OpenVSwitch:
         """Kill ovs-vswitchd."""
         os.kill(int((self._directory / "ovs-vswitchd.pid").read_text()), signal.SIGKILL)
 
-    def vsctl(self, *words: str) -> str:
+    def vsctl(self, *arguments: str) -> str:
         """Run `ovs-vsctl` and return its output."""
-        return self._run("ovs-vsctl", "--timeout=10", *words)
+        return self._run("ovs-vsctl", "--timeout=10", *arguments)
 
     def stop(self) -> None:
         """Kill both processes. The kernel's bridge state is removed with the namespace."""
         for file in sorted(self._directory.glob("*.pid"), reverse=True):
             os.kill(int(file.read_text()), signal.SIGKILL)
 
-    def _run(self, *words: str) -> str:
-        done = subprocess.run(words, env=os.environ | self.environment, capture_output=True, text=True, timeout=60)
+    def _run(self, *arguments: str) -> str:
+        done = subprocess.run(arguments, env=os.environ | self.environment, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -14,7 +14,9 @@ class KeyUpdates:
     def __init__(self, keys: Path, side: str = "CLIENT") -> None:
         """Read the traffic secret of `side` ("CLIENT" or "SERVER") from the key log file `keys`."""
         lines = [line.split() for line in keys.read_text().splitlines()]
-        self._use(bytes.fromhex([words[2] for words in lines if words[0] == f"{side}_TRAFFIC_SECRET_0"][-1]))
+        self._use(
+            bytes.fromhex([arguments[2] for arguments in lines if arguments[0] == f"{side}_TRAFFIC_SECRET_0"][-1])
+        )
 
     def next(self) -> bytes:
         """Return a KeyUpdate record and switch to the next key."""

@@ -57,12 +57,12 @@ def privileged_configs(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]
 
 def test_import_rejects_and_names_host_privileges(server: Daemon, files: bytes, outside: Outside) -> None:
     server.post("/1.0/profiles", {"name": "strong", "config": {"security.privileged": "true"}})
-    for container, words in privileged_configs(outside):
+    for container, message in privileged_configs(outside):
         for content in (
             forged(files, "evil", container),
             forged(files, "evil", {}, {"name": "before", **container}),  # The snapshot could be restored later.
         ):
-            with pytest.raises(ApiError, match=words):
+            with pytest.raises(ApiError, match=message):
                 server.call("POST", URL, content, HEADERS)
     assert server.request("GET", f"{URL}/evil")[0] == 404
     server.delete("/1.0/profiles/strong")
@@ -259,13 +259,13 @@ def test_import_rejects_empty_snapshot_name(server: Daemon, files: bytes) -> Non
 
 
 @pytest.mark.parametrize(
-    ("names", "words"), [(["s1", "s1"], "snapshot twice"), ([f"s{number}" for number in range(5001)], "at most 5000")]
+    ("names", "message"), [(["s1", "s1"], "snapshot twice"), ([f"s{number}" for number in range(5001)], "at most 5000")]
 )
-def test_import_rejects_duplicate_or_too_many_snapshots(server: Daemon, names: list[str], words: str) -> None:
+def test_import_rejects_duplicate_or_too_many_snapshots(server: Daemon, names: list[str], message: str) -> None:
     """Validating a snapshot's keys once per mention in the index would stall the daemon."""
     described = {"container": {"name": "echo"}, "snapshots": [{"name": name} for name in names]}
     index = json.dumps({"name": "echo", "snapshots": names, "config": described}).encode()
-    with pytest.raises(ApiError, match=words):
+    with pytest.raises(ApiError, match=message):
         server.call("POST", URL, tarball([member("backup/index.yaml", content=index)]), HEADERS)
 
 

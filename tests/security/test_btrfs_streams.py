@@ -78,9 +78,9 @@ def test_backup_stream_cannot_use_other_container_as_parent(server: Daemon, gues
     assert server.process is not None
     volumes = Path(f"{server.directory}/storage-pools/fast/containers")
 
-    def run(*words: str) -> bytes:
+    def run(*arguments: str) -> bytes:
         enter = ("nsenter", "-t", str(server.process.pid if server.process else 0), "--mount", "btrfs")
-        return subprocess.run([*enter, *words], capture_output=True, check=True).stdout
+        return subprocess.run([*enter, *arguments], capture_output=True, check=True).stdout
 
     for name in ("base", "more"):
         run("subvolume", "snapshot", "-r", f"{volumes}/victim", f"{volumes}/{name}")

@@ -70,8 +70,8 @@ def test_restore_does_not_follow_symlink_in_rootfs(guest: Guest, runs: Counter, 
     accomplice = os.fstat(handed).st_uid
 
     def change(script: str) -> None:
-        words = ["sh", "-ec", f"cd /proc/self/fd/{handed}; {script}"]
-        subprocess.run(words, pass_fds=[handed], user=accomplice, group=accomplice, extra_groups=[], check=True)
+        arguments = ["sh", "-ec", f"cd /proc/self/fd/{handed}; {script}"]
+        subprocess.run(arguments, pass_fds=[handed], user=accomplice, group=accomplice, extra_groups=[], check=True)
 
     try:
         runs.change("stop", stateful=True)

@@ -27,9 +27,9 @@ def monitor(guest: Guest) -> int:
     return result
 
 
-def lxc(guest: Guest, *words: str) -> subprocess.CompletedProcess[bytes]:
+def lxc(guest: Guest, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     """Run the `lxc` client with a timeout."""
-    argv, environment = [*host_of(guest.server).enter, "lxc", *words], guest.server.environment
+    argv, environment = [*host_of(guest.server).enter, "lxc", *arguments], guest.server.environment
     return subprocess.run(argv, env=environment, input=b"", capture_output=True, timeout=30, check=False)
 
 

@@ -41,9 +41,9 @@ print(supports_idmapped_mount(place))
 """
 
 
-def answers(program: str, *words: str) -> list[str]:
+def answers(program: str, *arguments: str) -> list[str]:
     """Run a program in a user namespace, which has its own limits, and return the words that it prints."""
-    return run("unshare", "--map-root-user", "--mount", sys.executable, "-c", _BEGIN + program, *words).split()
+    return run("unshare", "--map-root-user", "--mount", sys.executable, "-c", _BEGIN + program, *arguments).split()
 
 
 @pytest.mark.parametrize("kind", ["user", "mnt"])

@@ -102,7 +102,7 @@ def test_number_of_reported_addresses_is_limited(guest: Guest) -> None:
     guest.power("start")
     numbers = [f"addr add 10.1.{number >> 8}.{number & 255}/32 dev lo" for number in range(10_000)]
     pid = guest.server.get(f"{guest.url}/state")["pid"]
-    words = ["nsenter", f"--net=/proc/{pid}/ns/net", "ip", "-batch", "-"]  # Container root can do the same.
-    subprocess.run(words, input="\n".join(numbers), text=True, check=True)
+    arguments = ["nsenter", f"--net=/proc/{pid}/ns/net", "ip", "-batch", "-"]  # Container root can do the same.
+    subprocess.run(arguments, input="\n".join(numbers), text=True, check=True)
     result = guest.server.get(f"{guest.url}/state")["network"]
     assert "eth0" in result and 1 < len(result["lo"]["addresses"]) < 5000

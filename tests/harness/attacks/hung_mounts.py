@@ -17,12 +17,12 @@ def python_command(module: ModuleType) -> list[str]:
 
 
 @contextmanager
-def hung_fuse_mount(guest: Guest, *words: str, before: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Serve a hung FUSE file system as container root. `words` are its arguments; `before` runs just before."""
+def hung_fuse_mount(guest: Guest, *arguments: str, before: Callable[[], None] = lambda: None) -> Iterator[None]:
+    """Serve a hung FUSE file system as container root. `arguments` are its arguments; `before` runs just before."""
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     before()
     inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0"]
-    with subprocess.Popen([*inside, *python_command(hung_fuse), *words], stdout=subprocess.PIPE) as attacker:
+    with subprocess.Popen([*inside, *python_command(hung_fuse), *arguments], stdout=subprocess.PIPE) as attacker:
         try:
             assert attacker.stdout is not None
             assert attacker.stdout.readline() == b"deaf\n"

@@ -174,7 +174,7 @@ def _print_line(line: str) -> None:
 
 
 def _verify(outage: Outage, said: Iterable[str]) -> int:
-    cases = {Case(*words[1:]): words[0] == "done" for words in map(str.split, said) if words != ["now"]}
+    cases = {Case(*arguments[1:]): arguments[0] == "done" for arguments in map(str.split, said) if arguments != ["now"]}
     faults = 0
     for fault in outage.violations(cases):
         _print_line(fault)

@@ -20,15 +20,15 @@ _READS = re.compile(r"(lvs|vgs|pvs|blkid|zfs list|zfs get) |.* --format json")
 _run_process, _run_in_jail = trio.run_process, sandbox.run
 
 
-async def _run(words: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
-    done = await _run_process(words, **options)
-    await _step(" ".join(map(str, words)))
+async def _run(arguments: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
+    done = await _run_process(arguments, **options)
+    await _step(" ".join(map(str, arguments)))
     return done
 
 
-async def _run_jailed(*words: str, **options: Any) -> None:
-    await _run_in_jail(*words, **options)
-    await _step(" ".join(words))
+async def _run_jailed(*arguments: str, **options: Any) -> None:
+    await _run_in_jail(*arguments, **options)
+    await _step(" ".join(arguments))
 
 
 async def _step(tool: str) -> None:

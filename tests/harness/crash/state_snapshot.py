@@ -196,8 +196,8 @@ def _processes(server: Daemon) -> Iterator[str]:
     assert server.process is not None
     for pid in processes_of(server.directory):
         try:
-            words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+            arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
         except OSError:
             continue
-        if pid != server.process.pid and "lxdnode.drivers.lxc.forkserver.server" not in " ".join(words):
-            yield f"process {words[0]}"
+        if pid != server.process.pid and "lxdnode.drivers.lxc.forkserver.server" not in " ".join(arguments):
+            yield f"process {arguments[0]}"

@@ -50,8 +50,8 @@ async def _serve_client(log: RaftNode, stream: trio.SocketStream) -> None:
             data += received
             while b"\n" in data:
                 line, data = data.split(b"\n", 1)
-                words = line.decode().split()
-                response = await (_show(log) if words == ["state"] else _commit(log, *words))
+                arguments = line.decode().split()
+                response = await (_show(log) if arguments == ["state"] else _commit(log, *arguments))
                 await stream.send_all(response.encode() + b"\n")
 
 

@@ -30,10 +30,10 @@ class PgbenchDatabase:
     def boot(self) -> None:
         """Start the container and assert that all systemd units start."""
         self._member.lxc("start", self.name)
-        words = ("exec", "-T", self.name, "--", "systemctl", "is-system-running", "--wait")
+        arguments = ("exec", "-T", self.name, "--", "systemctl", "is-system-running", "--wait")
         # systemctl prints nothing until D-Bus is available.
         state = within(
-            scaled_timeout(60), f"{self.name} has booted", lambda: self._member.lxc(*words, check=False).stdout
+            scaled_timeout(60), f"{self.name} has booted", lambda: self._member.lxc(*arguments, check=False).stdout
         )
         assert state == b"running\n", (state, self.run("systemctl", "--failed"))
 

@@ -75,10 +75,10 @@ def names(server: Daemon) -> dict[str, str]:
     return {}
 
 
-def key(words: str, **config: str) -> ErrorCase:
+def key(message: str, **config: str) -> ErrorCase:
     """Build an error case for a PATCH of configuration keys, in which `__` stands for a dot."""
     return ErrorCase(
-        "PATCH", OFF, {"config": {name.replace("__", "."): value for name, value in config.items()}}, 500, words
+        "PATCH", OFF, {"config": {name.replace("__", "."): value for name, value in config.items()}}, 500, message
     )
 
 
@@ -103,8 +103,8 @@ def key(words: str, **config: str) -> ErrorCase:
     key("Invalid integer: 99EB", limits__memory="99EB"),
     key("Invalid value for an integer: x", limits__memory="x%"),
     key("Invalid value: medium (not one of [soft hard])", limits__memory__enforce="medium"),
-    *(key(words, raw__lxc=line) for line, words in NOT_LXC.items()),
-    *(key(words, raw__idmap=line) for line, words in NO_IDMAP.items()),
+    *(key(message, raw__lxc=line) for line, message in NOT_LXC.items()),
+    *(key(message, raw__idmap=line) for line, message in NO_IDMAP.items()),
     key(
         "Not enough uid/gid available for the container.",
         security__idmap__isolated="true",
@@ -204,26 +204,26 @@ def test_unprivileged_only_server_rejects_privileged_config(strict: Daemon) -> N
     strict.patch(OFF, {"config": {"security.privileged": "false", "raw.lxc": "# lxc.include\nlxc.tty.max = 1"}})
 
 
-def device(words: str, kind: str, **keys: str) -> ErrorCase:
+def device(message: str, kind: str, **keys: str) -> ErrorCase:
     """Build an error case for a PATCH that adds the device `d`."""
     entry = {"type": kind} | {name.replace("__", "."): value for name, value in keys.items()}
-    return ErrorCase("PATCH", OFF, {"devices": {"d": entry}}, 500, words)
+    return ErrorCase("PATCH", OFF, {"devices": {"d": entry}}, 500, message)
 
 
-def several(words: str, **devices: dict[str, str]) -> ErrorCase:
-    return ErrorCase("PATCH", OFF, {"devices": devices}, 500, words)
+def several(message: str, **devices: dict[str, str]) -> ErrorCase:
+    return ErrorCase("PATCH", OFF, {"devices": devices}, 500, message)
 
 
-def disk(words: str, **keys: str) -> ErrorCase:
-    return device(words, "disk", **({"path": "/mnt", "source": "/tmp"} | keys))
+def disk(message: str, **keys: str) -> ErrorCase:
+    return device(message, "disk", **({"path": "/mnt", "source": "/tmp"} | keys))
 
 
-def nic(words: str, **keys: str) -> ErrorCase:
-    return device(words, "nic", **({"nictype": "p2p"} | keys))
+def nic(message: str, **keys: str) -> ErrorCase:
+    return device(message, "nic", **({"nictype": "p2p"} | keys))
 
 
-def proxy(words: str, **keys: str) -> ErrorCase:
-    return device(words, "proxy", **({"listen": "tcp:127.0.0.1:80", "connect": "tcp:127.0.0.1:80"} | keys))
+def proxy(message: str, **keys: str) -> ErrorCase:
+    return device(message, "proxy", **({"listen": "tcp:127.0.0.1:80", "connect": "tcp:127.0.0.1:80"} | keys))
 
 
 MAC = "Invalid MAC address, must be 6 bytes of hex separated by colons"
@@ -321,7 +321,7 @@ def test_device_errors(server: Daemon, names: dict[str, str], row: ErrorCase) ->
 
 
 @pytest.mark.parametrize(
-    ("config", "device", "words"),
+    ("config", "device", "message"),
     [
         ({}, {"type": "disk", "path": "/mnt", "source": "/no/such"}, "Missing source '/no/such' for disk 'd'"),
         ({}, {"type": "nic", "nictype": "bridged", "parent": "nosuch"}, "Missing parent 'nosuch' for nic 'd'"),
@@ -341,9 +341,9 @@ def test_device_errors(server: Daemon, names: dict[str, str], row: ErrorCase) ->
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_errors_detected_at_start(server: Daemon, config: dict[str, str], device: dict[str, str], words: str) -> None:
+def test_errors_detected_at_start(server: Daemon, config: dict[str, str], device: dict[str, str], message: str) -> None:
     server.post(C, {"name": "start", "source": {"type": "none"}, "config": config, "devices": {"d": device}})
     try:
-        ErrorCase("PUT", f"{C}/start/state", {"action": "start"}, OP, words).check(server, {})
+        ErrorCase("PUT", f"{C}/start/state", {"action": "start"}, OP, message).check(server, {})
     finally:
         server.delete(f"{C}/start")

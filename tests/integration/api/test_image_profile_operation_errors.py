@@ -57,14 +57,16 @@ def names(server: Daemon, image: bytes) -> dict[str, str]:
     return result
 
 
-def source(code: int, words: str, **fields: Any) -> ErrorCase:
+def source(code: int, message: str, **fields: Any) -> ErrorCase:
     """Build an error case for creating an image from a source."""
-    return ErrorCase("POST", I, {"source": fields}, code, words)
+    return ErrorCase("POST", I, {"source": fields}, code, message)
 
 
-def upload(words: str, content: bytes, **headers: str) -> ErrorCase:
+def upload(message: str, content: bytes, **headers: str) -> ErrorCase:
     """Build an error case for an image upload."""
-    return ErrorCase("POST", I, content, OP, words, {name.replace("_", "-"): value for name, value in headers.items()})
+    return ErrorCase(
+        "POST", I, content, OP, message, {name.replace("_", "-"): value for name, value in headers.items()}
+    )
 
 
 GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")

@@ -44,19 +44,19 @@ def names(server: Daemon, image: bytes) -> dict[str, str]:
     return {"image": fingerprint}
 
 
-def create(code: int, words: str, **body: object) -> ErrorCase:
+def create(code: int, message: str, **body: object) -> ErrorCase:
     """Build an error case for POST /1.0/containers."""
-    return ErrorCase("POST", C, {"name": "x", "source": NONE} | body, code, words)
+    return ErrorCase("POST", C, {"name": "x", "source": NONE} | body, code, message)
 
 
-def image(code: int, words: str, **source: object) -> ErrorCase:
-    return create(code, words, source={"type": "image"} | source)
+def image(code: int, message: str, **source: object) -> ErrorCase:
+    return create(code, message, source={"type": "image"} | source)
 
 
-def migration(code: int, words: str, name: str = "x", **more: Any) -> ErrorCase:
+def migration(code: int, message: str, name: str = "x", **more: Any) -> ErrorCase:
     """Build an error case for an incoming migration. `more` has fields of the source or of the body."""
     body = {field: more.pop(field) for field in ("architecture", "config", "profiles") if field in more}
-    return create(code, words, **{"name": name, "architecture": "x86_64"} | body, source={"type": "migration"} | more)
+    return create(code, message, **{"name": name, "architecture": "x86_64"} | body, source={"type": "migration"} | more)
 
 
 @error_cases(
@@ -125,10 +125,10 @@ def test_create_errors(server: Daemon, names: dict[str, str], row: ErrorCase) ->
     row.check(server, names)
 
 
-def update(words: str, name: str = "bare", **body: object) -> list[ErrorCase]:
+def update(message: str, name: str = "bare", **body: object) -> list[ErrorCase]:
     """Build error cases for PUT, which fails asynchronously, and PATCH, which fails synchronously."""
     body = {"devices": {"root": ROOT}, "profiles": ["default"]} | body
-    return [ErrorCase("PUT", f"{C}/{name}", body, OP, words), ErrorCase("PATCH", f"{C}/{name}", body, 500, words)]
+    return [ErrorCase("PUT", f"{C}/{name}", body, OP, message), ErrorCase("PATCH", f"{C}/{name}", body, 500, message)]
 
 
 RELY = "Update will cause the container to rely on a profile's root disk device but"
@@ -185,8 +185,8 @@ def test_update_rename_and_delete_errors(server: Daemon, names: dict[str, str], 
     row.check(server, names)
 
 
-def state(name: str, code: int, words: str, action: str, **more: object) -> ErrorCase:
-    return ErrorCase("PUT", f"{C}/{name}/state", {"action": action} | more, code, words)
+def state(name: str, code: int, message: str, action: str, **more: object) -> ErrorCase:
+    return ErrorCase("PUT", f"{C}/{name}/state", {"action": action} | more, code, message)
 
 
 @error_cases(
@@ -288,13 +288,13 @@ def test_exec_console_and_log_errors(server: Daemon, names: dict[str, str], row:
     row.check(server, names)
 
 
-def post(name: str, path: str, code: int, words: str, body: bytes = b"", **headers: str) -> ErrorCase:
+def post(name: str, path: str, code: int, message: str, body: bytes = b"", **headers: str) -> ErrorCase:
     return ErrorCase(
         "POST",
         f"{C}/{name}/files?path={path}",
         body,
         code,
-        words,
+        message,
         {f"X-LXD-{key}": value for key, value in headers.items()},
     )
 

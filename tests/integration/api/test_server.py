@@ -231,7 +231,7 @@ def test_operations_have_descriptions(server: Daemon) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "body", "code", "words"),
+    ("method", "path", "body", "code", "message"),
     [
         ("GET", "/1.0/", None, 404, "not found"),
         ("GET", "/2.0", None, 404, "not found"),
@@ -266,7 +266,7 @@ def test_operations_have_descriptions(server: Daemon) -> None:
     ],
 )
 def test_invalid_input_returns_error_and_changes_nothing(
-    server: Daemon, method: str, path: str, body: object, code: int, words: str
+    server: Daemon, method: str, path: str, body: object, code: int, message: str
 ) -> None:
     before = server.get("/1.0/profiles?recursion=1"), server.get("/1.0")["config"]
     status, headers, response = server.request(method, path, body)
@@ -274,7 +274,7 @@ def test_invalid_input_returns_error_and_changes_nothing(
     if method != "HEAD":
         envelope = json.loads(response)
         assert envelope["type"] == "error" and envelope["error_code"] == code
-        assert envelope["error"] and envelope["error"].startswith(words)
+        assert envelope["error"] and envelope["error"].startswith(message)
         assert "Traceback" not in envelope["error"]
         assert headers["content-type"] == "application/json"
     assert (server.get("/1.0/profiles?recursion=1"), server.get("/1.0")["config"]) == before

@@ -105,9 +105,9 @@ def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tm
     cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
     info = ["--cert", str(tmp_path / "client.crt"), "--key", str(tmp_path / "client.key")]
     for member in cluster.members:
-        words = [*host_of(member).enter, "curl", "-sk", *info, f"https://{member.address}/1.0"]
-        assert json.loads(run(*words))["metadata"]["auth"] == "trusted"
-        assert json.loads(run(*words, "-H", "Bakery-Protocol-Version: 3"))["metadata"]["auth"] == "untrusted"
+        arguments = [*host_of(member).enter, "curl", "-sk", *info, f"https://{member.address}/1.0"]
+        assert json.loads(run(*arguments))["metadata"]["auth"] == "trusted"
+        assert json.loads(run(*arguments, "-H", "Bakery-Protocol-Version: 3"))["metadata"]["auth"] == "untrusted"
     cluster[1].delete(f"/1.0/certificates/{pair.fingerprint}")
 
 
@@ -121,9 +121,9 @@ def test_legacy_macaroon_endpoint_fetches_public_key(server: Daemon) -> None:
 
 @pytest.mark.parametrize("version", ["0", "-1"])
 def test_invalid_bakery_version_still_gets_challenge(cluster: Cluster, candid: FakeCandid, version: str) -> None:
-    words = ["curl", "-sk", "-w", "%{http_code}", "-o", "/dev/null", "-H", "X-LXD-authenticated: true"]
-    words += ["-H", f"Bakery-Protocol-Version: {version}", f"https://{cluster[1].address}/1.0"]
-    assert run(*host_of(cluster[1]).enter, *words) == "401"
+    arguments = ["curl", "-sk", "-w", "%{http_code}", "-o", "/dev/null", "-H", "X-LXD-authenticated: true"]
+    arguments += ["-H", f"Bakery-Protocol-Version: {version}", f"https://{cluster[1].address}/1.0"]
+    assert run(*host_of(cluster[1]).enter, *arguments) == "401"
 
 
 def test_undischarged_or_forged_macaroon_is_rejected(cluster: Cluster, candid: FakeCandid) -> None:
@@ -183,7 +183,7 @@ def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: FakeCand
 
 
 @pytest.mark.parametrize(
-    ("config", "words"),
+    ("config", "message"),
     [
         ({"candid.api.url": "http://192.0.2.1", "candid.api.key": ""}, "set candid.api.key"),
         ({"core.macaroon.endpoint": "example"}, "value must be a URL"),
@@ -191,8 +191,8 @@ def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: FakeCand
         ({"candid.expiry": "0"}, "greater than '0'"),
     ],
 )
-def test_invalid_candid_config_is_rejected(cluster: Cluster, config: dict[str, str], words: str) -> None:
-    with pytest.raises(ApiError, match=words) as refused:
+def test_invalid_candid_config_is_rejected(cluster: Cluster, config: dict[str, str], message: str) -> None:
+    with pytest.raises(ApiError, match=message) as refused:
         configure(cluster[1], **config)
     assert refused.value.code == 400
     assert not set(KEYS) & set(cluster[2].get("/1.0")["config"])

@@ -163,12 +163,12 @@ def bad_pairs() -> list[tuple[KeyPair, str]]:
 
 def test_unusable_key_pair_changes_nothing(three: Cluster) -> None:
     before, own = presented_fingerprint(three[1]), (three[2].directory / "server.crt").read_text()
-    for pair, words in bad_pairs():
+    for pair, message in bad_pairs():
         for path, wanted in (
             ("/1.0/cluster/certificate", body(pair)),
             ("/internal/certificate?target=m2", {"certificate": pair.certificate, "key": pair.key}),
         ):
-            with pytest.raises(ApiError, match=words) as refused:
+            with pytest.raises(ApiError, match=message) as refused:
                 three[1].put(path, wanted)
             assert refused.value.code == 400
     wait_all_present(three, before)

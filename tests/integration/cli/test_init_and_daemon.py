@@ -120,8 +120,8 @@ def test_signal_stops_daemon_and_leaves_containers_running(
 
 
 def test_commands_have_help(servers: Cluster) -> None:
-    for words in ([], ["daemon"], ["init"], ["cluster"], ["cluster", "join"], ["shutdown"], ["completion"]):
-        assert out(servers[1], *words, "--help").startswith("Usage: lxd-node")
+    for arguments in ([], ["daemon"], ["init"], ["cluster"], ["cluster", "join"], ["shutdown"], ["completion"]):
+        assert out(servers[1], *arguments, "--help").startswith("Usage: lxd-node")
     unknown = servers[1].command("clutser", check=False)
     assert unknown.returncode == 2
     assert "clutser" in unknown.stderr.decode()

@@ -141,8 +141,8 @@ def test_invalid_listen_address_changes_nothing(two: Cluster) -> None:
     before = member.get("/1.0")["config"]
     with subprocess.Popen([*enter, "python3", "-c", _OCCUPY, "10.101.1.2", "22"], stdin=subprocess.PIPE) as occupier:
         within(5, "the port is in use", lambda: "10.101.1.2:22 " in run(*enter, "ss", "-tlnH"))
-        for config, words in REFUSED:
-            with pytest.raises(ApiError, match=words):
+        for config, message in REFUSED:
+            with pytest.raises(ApiError, match=message):
                 member.patch("/1.0", {"config": config})
         occupier.communicate()
     assert member.get("/1.0")["config"] == before

@@ -134,10 +134,10 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     assert "Dropped from the database (the data stays on disk):\n  container precious of m3\n" in reported
     three[3].start()
     within(20, "m3 logs the data it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
-    words = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'
-    with pytest.raises(ApiError, match=words):
+    message = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'
+    with pytest.raises(ApiError, match=message):
         three[3].get("/internal/ready")
-    with pytest.raises(ApiError, match=words):
+    with pytest.raises(ApiError, match=message):
         three[3].post("/1.0/containers", {"name": "more", "source": {"type": "none"}})
     assert b"no longer part of the cluster" in three[3].lxc("cluster", "list").stdout
     assert '"lxd-node cluster leave", which converts it' in three[3].command("cluster", "list").stdout.decode()

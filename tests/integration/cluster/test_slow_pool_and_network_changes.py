@@ -87,9 +87,9 @@ def test_retry_of_rolled_back_request_fails(server: Daemon) -> None:
     config = {"ipv4.address": "10.97.0.1/24", "ipv6.address": "none", "raw.dnsmasq": "no-such-option"}
     network = {"name": "again0", "config": config}
     id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
-    for words in ("bad option", "was rolled back"):
+    for message in ("bad option", "was rolled back"):
         within(10, "the network is absent", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             server.call("POST", "/1.0/networks", network, id)
 
 

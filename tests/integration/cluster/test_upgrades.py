@@ -285,10 +285,10 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
     for member in four.members[:3]:
         within(5, "the schema version is raised", lambda member=member: level(member) == NEXT_LEVEL)
 
-    words = (
+    message = (
         f"cluster has {NEXT_LEVEL}, the joining server {SCHEMA_VERSION}: install lxd-node {NEXT_VERSION} there first"
     )
-    with pytest.raises(ApiError, match=words):
+    with pytest.raises(ApiError, match=message):
         four[4].put("/1.0/cluster", four.join_request(four[4]))
 
     end(four[3])
@@ -298,11 +298,11 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
     status, headers, body = four[3].request("GET", "/1.0/profiles")
     assert status == 200 and "x-lxd-node-stale" in headers
     assert b"/1.0/profiles/default" in body and b"later" not in body
-    words = (
+    message = (
         f"schema version {SCHEMA_VERSION}, but the cluster is at version {NEXT_LEVEL}.*Install lxd-node "
         f"{NEXT_VERSION} here"
     )
-    with pytest.raises(ApiError, match=words) as refused:
+    with pytest.raises(ApiError, match=message) as refused:
         four[3].post("/1.0/profiles", {"name": "never"})
     assert refused.value.code == 503
     assert NEXT_VERSION in four[3].command("cluster", "status").stdout.decode()

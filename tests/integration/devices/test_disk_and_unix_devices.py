@@ -66,7 +66,7 @@ def test_invalid_device_value_fails_without_side_effects(make: ContainerFactory)
     before = box.api.get(box.url)
     with pytest.raises(ValueError, match="embedded null") as null:  # The text depends on Python's version.
         Path("a\0b").mkdir()
-    for entry, words in (
+    for entry, message in (
         (_NODE | {"mode": "7" * 30}, f"Bad mode {'7' * 30} in device /dev/zz"),
         (_NODE | {"mode": "-7"}, "Bad mode -7 in device /dev/zz"),
         (_NODE | {"uid": "-1"}, "Bad uid -1 in device /dev/zz"),
@@ -75,10 +75,10 @@ def test_invalid_device_value_fails_without_side_effects(make: ContainerFactory)
         (_PROXY | {"listen": "unix:/x", "mode": "abc"}, "Bad mode abc in device unix:/x"),
         ({"type": "disk", "source": "/tmp", "path": "/a\0b"}, f"Device 'd.1' cannot be added: {null.value}"),
     ):
-        with pytest.raises(ApiError, match=f"^{re.escape(words)}"):
+        with pytest.raises(ApiError, match=f"^{re.escape(message)}"):
             box.add_devices(**{"d.1": entry})
         info = box.api.get(box.url)
-        assert (info["devices"], info["config"]) == (before["devices"], before["config"]), words
+        assert (info["devices"], info["config"]) == (before["devices"], before["config"]), message
     kept = box.holder.directory / "devices" / box.name
     within(5, "no device or temporary state files remain", lambda: not list(kept.glob("*.*")))
 
@@ -126,10 +126,10 @@ def test_volume_on_another_member_is_rejected_with_hint(make: ContainerFactory) 
     box = make()
     volumes = "/1.0/storage-pools/default/volumes/custom"
     box.api.post(f"{volumes}?target=m3", {"name": "far"})
-    words = (
+    message = (
         """^Device 'data' cannot be added: Storage volume "far" of type "custom" is on m3: move the container there$"""
     )
-    with pytest.raises(ApiError, match=words):
+    with pytest.raises(ApiError, match=message):
         box.add_devices(data={"type": "disk", "pool": "default", "source": "far", "path": "/data"})
     box.api.delete(f"{volumes}/far?target=m3")
 
@@ -236,7 +236,7 @@ def test_block_device_can_be_opened(either: RunningContainer) -> None:
 @pytest.mark.extension("unix_device_rename")
 def test_invalid_unix_device_is_rejected(make: ContainerFactory) -> None:
     box = make()
-    for device, words in [
+    for device, message in [
         ({}, 'Unix device entry is missing the required "source" or "path" property.'),
         (
             {"source": "/dev/nothing"},
@@ -247,7 +247,7 @@ def test_invalid_unix_device_is_rejected(make: ContainerFactory) -> None:
     ]:
         with pytest.raises(ApiError) as refused:
             box.add_devices(one={"type": "unix-char", **device})
-        assert str(refused.value) == words
+        assert str(refused.value) == message
 
 
 @pytest.mark.extension("unix_device_hotplug")

@@ -99,10 +99,10 @@ def test_container_port_is_proxied_to_host(box: Box) -> None:
 @pytest.mark.extension("proxy")
 def test_port_in_use_and_invalid_config_are_rejected(box: Box) -> None:
     with serve(box.outside, "tcp:127.0.0.1:8099"):
-        words = "^Error when starting proxy device 'px' for container px: .*Address already in use"
-        with pytest.raises(ApiError, match=words):
+        message = "^Error when starting proxy device 'px' for container px: .*Address already in use"
+        with pytest.raises(ApiError, match=message):
             box.plug("tcp:127.0.0.1:8099", "tcp:127.0.0.1:80")
-    for listen, connect, more, words in [
+    for listen, connect, more, message in [
         ("", "tcp:1.1.1.1:1", {}, 'Proxy device entry is missing the required "listen" property.'),
         ("tcp:1.1.1.1:1", "", {}, 'Proxy device entry is missing the required "connect" property.'),
         ("sctp:1.1.1.1:1", "tcp:1.1.1.1:1", {}, "Unknown connection type 'sctp'"),
@@ -135,7 +135,7 @@ def test_port_in_use_and_invalid_config_are_rejected(box: Box) -> None:
     ]:
         with pytest.raises(ApiError) as refused:
             box.plug(listen, connect, **more)
-        assert str(refused.value) == words
+        assert str(refused.value) == message
 
 
 @pytest.mark.extension("proxy_tcp_udp_multi_port_handling")
@@ -219,8 +219,8 @@ def test_dead_proxy_is_restarted_and_logged(box: Box, cluster: Cluster, tmp_path
 def test_udp_is_proxied_both_ways(box: Box) -> None:
     box.plug("udp:127.0.0.1:8053", "udp:127.0.0.1:53")
     with serve(box.inside, "udp:127.0.0.1:53"):
-        for words in ("one", "two"):
-            assert talk(box.outside, "udp:127.0.0.1:8053", words) == f"udp:127.0.0.1:53 {words}"
+        for message in ("one", "two"):
+            assert talk(box.outside, "udp:127.0.0.1:8053", message) == f"udp:127.0.0.1:53 {message}"
         box.plug("tcp:127.0.0.1:8054", "udp:127.0.0.1:53")
         assert talk(box.outside, "tcp:127.0.0.1:8054", "three") == "udp:127.0.0.1:53 three"
     with pytest.raises(ApiError, match="Proxying from udp to non-udp protocol is not supported"):

@@ -66,8 +66,8 @@ class UsbGadget:
         modprobe("--remove", "g_serial")
 
 
-def modprobe(*words: str) -> None:
-    subprocess.run(["modprobe", *words], check=True)
+def modprobe(*arguments: str) -> None:
+    subprocess.run(["modprobe", *arguments], check=True)
 
 
 @pytest.fixture
@@ -114,8 +114,8 @@ def dummy(server: Daemon) -> Iterator[Callable[..., str]]:
     assert server.host is not None
     enter = ["nsenter", f"--net=/run/netns/{server.host.namespace}", "ip"]
 
-    def ip(*words: str) -> str:
-        return subprocess.run([*enter, *words], check=True, capture_output=True, text=True).stdout
+    def ip(*arguments: str) -> str:
+        return subprocess.run([*enter, *arguments], check=True, capture_output=True, text=True).stdout
 
     ip("link", "add", "dummy0", "type", "dummy")
     ip("link", "set", "dummy0", "up")

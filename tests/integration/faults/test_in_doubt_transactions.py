@@ -47,7 +47,7 @@ def test_in_doubt_delete_spares_new_pool_with_same_name(three: Cluster) -> None:
     within(
         30,
         "the in-doubt delete finishes",
-        lambda: any(words in member.output() for words in ("stood on", "response was")),
+        lambda: any(message in member.output() for message in ("stood on", "response was")),
     )
     assert f"{_POOLS}/other" in other.get(_POOLS)
 

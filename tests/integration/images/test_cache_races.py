@@ -79,9 +79,9 @@ def _held(server: Daemon, verb: str, fingerprint: str) -> Iterator[str]:
 
 def test_image_copied_during_expiry_is_kept(servers: Cluster) -> None:
     server, source = servers[2], _cached(servers, 1)
-    with _held(server, "delete", source["fingerprint"]) as words:
+    with _held(server, "delete", source["fingerprint"]) as message:
         server.patch("/1.0", {"config": {"images.remote_cache_expiry": "1"}})
-        within(10, "the expiry is paused", lambda: words in server.output())
+        within(10, "the expiry is paused", lambda: message in server.output())
         server.post(IMAGES, {"source": source})
     assert not server.get(f"{IMAGES}/{source['fingerprint']}")["cached"]
 
@@ -89,9 +89,9 @@ def test_image_copied_during_expiry_is_kept(servers: Cluster) -> None:
 def test_copy_keeps_concurrent_image_update(servers: Cluster) -> None:
     server, source = servers[2], _cached(servers, 2)
     path = f"{IMAGES}/{source['fingerprint']}"
-    with ThreadPoolExecutor() as threads, _held(server, "keep", source["fingerprint"]) as words:
+    with ThreadPoolExecutor() as threads, _held(server, "keep", source["fingerprint"]) as message:
         copy = threads.submit(server.post, IMAGES, {"source": source})
-        within(10, "the copy is paused", lambda: words in server.output())
+        within(10, "the copy is paused", lambda: message in server.output())
         server.patch(path, {"properties": {"mine": "yes"}})
     copy.result()
     result = server.get(path)

@@ -267,8 +267,8 @@ def test_image_is_imported_from_url(site: https_server.HttpsSite, member: Daemon
     assert info["properties"]["a"] == "b" and info["properties"]["os"] == "Busybox" and not info["auto_update"]
     assert info["update_source"]["server"] == f"{site.url}/moved"
     assert (info["update_source"]["protocol"], info["update_source"]["alias"]) == ("direct", fingerprint)
-    for path, words in (("/bare", "Missing LXD-Image-Hash header"), ("/half", "Missing LXD-Image-URL header")):
-        with pytest.raises(ApiError, match=f"^{words}$"):
+    for path, message in (("/bare", "Missing LXD-Image-Hash header"), ("/half", "Missing LXD-Image-URL header")):
+        with pytest.raises(ApiError, match=f"^{message}$"):
             member.post(IMAGES, {"source": {"type": "url", "url": site.url + path}})
 
 

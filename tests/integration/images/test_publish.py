@@ -94,7 +94,7 @@ def test_compression_comes_from_request_or_server_config(server: Daemon, contain
 
 
 def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container: str, published: Any) -> None:
-    for kind, name, words in [
+    for kind, name, message in [
         ("container", "", "No source provided"),
         ("snapshot", "", "No source provided"),
         ("snapshot", container, "Not a snapshot"),
@@ -104,7 +104,7 @@ def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container:
     ]:
         with pytest.raises(ApiError) as refusal:
             published(kind, name)
-        assert str(refusal.value).startswith(words)
+        assert str(refusal.value).startswith(message)
 
 
 def test_metadata_with_yaml_aliases_is_rejected(server: Daemon, container: str, published: Any) -> None:

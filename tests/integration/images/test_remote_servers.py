@@ -169,7 +169,7 @@ def test_cached_image_stays_cached_after_refresh(other: Daemon, member: Daemon) 
 def test_unavailable_image_fails_with_lxd_error_message(other: Daemon, member: Daemon) -> None:
     private = upload(other, unique_image(1), "private")
     away = {"type": "image", "server": "https://10.97.0.1:1", "alias": "x"}
-    for wanted, words in (
+    for wanted, message in (
         (source(other, alias="nobody"), "not found"),
         (source(other, alias="private"), "not found"),
         (source(other, fingerprint=private), f"Image '{private}' not found"),
@@ -184,16 +184,16 @@ def test_unavailable_image_fails_with_lxd_error_message(other: Daemon, member: D
             "Private images aren't supported",
         ),
     ):
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             member.post(IMAGES, {"source": wanted})
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             member.post(CONTAINERS, {"name": "none", "source": wanted})
     asked: dict[str, Any]
-    for asked, words in (
+    for asked, message in (
         (source(other), "Must specify one of alias, fingerprint or properties for init from image"),
         ({**source(other), "properties": {"os": "x"}}, "Property match is only supported for local images"),
     ):
-        with pytest.raises(ApiError, match=words) as refused:
+        with pytest.raises(ApiError, match=message) as refused:
             member.post(CONTAINERS, {"name": "none", "source": asked})
         assert refused.value.code == 400
     assert member.get(IMAGES) == [] and member.get(CONTAINERS) == []

@@ -78,7 +78,7 @@ def multipart(*parts: tuple[str, bytes]) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("body", "headers", "words"),
+    ("body", "headers", "message"),
     [
         (b"no image at all", {}, "Unsupported compression"),
         (b"", {}, "Unsupported compression"),
@@ -96,9 +96,9 @@ def multipart(*parts: tuple[str, bytes]) -> bytes:
     ],
 )  # fmt: skip
 def test_invalid_image_is_rejected_without_leftovers(
-    server: Daemon, body: bytes, headers: dict[str, str], words: str
+    server: Daemon, body: bytes, headers: dict[str, str], message: str
 ) -> None:
-    with pytest.raises(ApiError, match=words):
+    with pytest.raises(ApiError, match=message):
         server.call("POST", IMAGES, body, headers)
     assert server.get(IMAGES) == [] and not list((server.directory / "images").iterdir())
 
@@ -185,12 +185,12 @@ def test_create_update_and_rename_aliases(server: Daemon, image: bytes) -> None:
     aliases = f"{IMAGES}/aliases"
     server.post(aliases, {"name": "bb/edge", "target": first[:12], "description": "d"})
     assert server.get(f"{aliases}/bb/edge") == {"name": "bb/edge", "target": first, "description": "d"}
-    for body, code, words in (
+    for body, code, message in (
         ({"name": "x"}, 400, "name and target are required"),
         ({"name": "bb/edge", "target": first}, 409, "Alias 'bb/edge' already exists"),
         ({"name": "x", "target": "ff" * 32}, 404, "not found"),
     ):
-        with pytest.raises(ApiError, match=words) as refused:
+        with pytest.raises(ApiError, match=message) as refused:
             server.post(aliases, body)
         assert refused.value.code == code
     server.patch(f"{aliases}/bb/edge", {"target": second})
@@ -339,8 +339,8 @@ def test_untrusted_client_may_push_image_with_token(server: Daemon, tmp_path: Pa
 
     def send(file: str, secret: str, expected: str = fingerprint) -> tuple[int, bytes]:
         headers = {"Transfer-Encoding": "chunked", "X-LXD-secret": secret, "X-LXD-fingerprint": expected}
-        words = [word for name, value in headers.items() for word in ("-H", f"{name}: {value}")]
-        return untrusted_request(server, IMAGES, "--data-binary", f"@{tmp_path}/{file}", *words)
+        arguments = [word for name, value in headers.items() for word in ("-H", f"{name}: {value}")]
+        return untrusted_request(server, IMAGES, "--data-binary", f"@{tmp_path}/{file}", *arguments)
 
     for file, err in (("json", "fingerprints don't match"), ("image", "")):
         secret = expect()
@@ -384,8 +384,8 @@ def test_token_consumed_during_request_grants_no_access(server: Daemon) -> None:
     body = '{"source": {"type": "url", "url": "https://192.0.2.1"}}'
     form = ["Content-Type: application/x-www-form-urlencoded", f"Content-Length: {len(body)}"]
     head = "\r\n".join([f"POST {IMAGES} HTTP/1.1", "Host: x", *headers, *form, "", ""])
-    words = [*server.host.enter, sys.executable, "-c", _SLOWLY, *server.address.split(":"), head, body]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as late:
+    arguments = [*server.host.enter, sys.executable, "-c", _SLOWLY, *server.address.split(":"), head, body]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as late:
         assert late.stdout is not None and late.stdout.readline() == "waits\n"
         assert untrusted_request(server, IMAGES, "--data-binary", "junk", "-H", headers[0], "-H", headers[1])[0] == 202
         assert late.communicate("go on\n")[0].split()[1] == "403"

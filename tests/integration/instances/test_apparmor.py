@@ -129,10 +129,10 @@ def test_raw_apparmor_applies_live_and_is_validated_atomically(box: Box) -> None
 def test_invalid_raw_apparmor_in_profile_is_reported(box: Box) -> None:
     before = box.api.get("/1.0/profiles/default")
     name = box.url.rpartition("/")[2]
-    words = f"(?s)profile change still saved.:\n - {name}: Invalid AppArmor profile: .*syntax error"
+    message = f"(?s)profile change still saved.:\n - {name}: Invalid AppArmor profile: .*syntax error"
     try:
         for _ in ("running", "stopped"):
-            with pytest.raises(ApiError, match=words):
+            with pytest.raises(ApiError, match=message):
                 box.api.patch("/1.0/profiles/default", {"config": {"raw.apparmor": "no rule at all"}})
             if box.api.get(box.url)["status"] == "Running":
                 box.change("stop", force=True)

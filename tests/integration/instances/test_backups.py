@@ -186,7 +186,7 @@ def test_list_rename_and_delete_backups(server: Daemon, name: str) -> None:
     server.post(f"{here}/backup0", {"name": "other"})
     assert server.request("GET", f"{here}/backup0/export")[0] == 404
     assert server.request("GET", f"{here}/other/export")[0] == 200
-    for method, path, body, words in [
+    for method, path, body, message in [
         ("POST", here, {"name": "a/b"}, "Backup names may not contain slashes"),
         ("POST", here, {"name": "other"}, f"backup '{name}/other' already exists"),
         ("POST", f"{here}/other", {"name": "a/b"}, "Backup names may not contain slashes"),
@@ -196,7 +196,7 @@ def test_list_rename_and_delete_backups(server: Daemon, name: str) -> None:
     ]:
         with pytest.raises(ApiError) as refusal:
             server.call(method, path, body)
-        assert str(refusal.value) == words
+        assert str(refusal.value) == message
     server.delete(f"{here}/other")
     server.post(f"/1.0/containers/{name}", {"name": f"{name}-new"})
     assert server.request("GET", f"/1.0/containers/{name}-new/backups/backup4/export")[0] == 200
@@ -216,7 +216,7 @@ def tarball(**texts: str) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("content", "code", "words"),
+    ("content", "code", "message"),
     [
         (b"no tarball", 400, "^Unsupported compression"),
         (tarball(other="x"), 400, r"^Backup is missing index\.yaml$"),
@@ -241,8 +241,8 @@ def tarball(**texts: str) -> bytes:
     ],
     ids=["no tarball", "no index", "bad index", "no description", "optimized", "no files", "name", "snapshot"],
 )
-def test_invalid_backup_is_rejected_without_leftovers(server: Daemon, content: bytes, code: int, words: str) -> None:
-    with pytest.raises(ApiError, match=words) as refusal:
+def test_invalid_backup_is_rejected_without_leftovers(server: Daemon, content: bytes, code: int, message: str) -> None:
+    with pytest.raises(ApiError, match=message) as refusal:
         import_backup(server, content)
     assert refusal.value.code == code
     assert server.request("GET", "/1.0/containers/x")[0] == 404
@@ -326,7 +326,7 @@ def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str
 def test_optimized_zfs_import_requires_trust_and_zfs_pool(server: Daemon) -> None:
     index = "name: x\npool: default\noptimized: true\nbackend: zfs"
     content = tarball(index_yaml=index, container__backup_yaml=DESCRIPTION)
-    for query, words in (("", "ZFS send streams .* If you trust"), ("?trusted=true", '"default" is not a ZFS pool')):
-        with pytest.raises(ApiError, match=words):
+    for query, message in (("", "ZFS send streams .* If you trust"), ("?trusted=true", '"default" is not a ZFS pool')):
+        with pytest.raises(ApiError, match=message):
             server.call("POST", f"/1.0/containers{query}", content, {"Content-Type": "application/octet-stream"})
     assert "/1.0/containers/x" not in server.get("/1.0/containers")

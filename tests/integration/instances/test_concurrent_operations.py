@@ -415,9 +415,9 @@ def test_ctrl_c_cancels_and_cleans_up(servers: Cluster, member: Daemon, tmp_path
     for step in preparation:
         member.lxc(*step.format(tmp=tmp_path).split())
     before = [host_state(one) for one in servers.members]
-    words = line.format(tmp=tmp_path).split()
+    arguments = line.format(tmp=tmp_path).split()
 
-    with closed_gate(member.directory, steps) as reached, start_lxc(member, *words) as client:
+    with closed_gate(member.directory, steps) as reached, start_lxc(member, *arguments) as client:
         within(scaled_timeout(20), "the operation reaches the gate", reached.exists)
         assert "Remote operation canceled by user" in interrupt(member, client)
         # With the gate still closed, this shows that the work was ended and did not just finish. The sender of a move
@@ -427,7 +427,7 @@ def test_ctrl_c_cancels_and_cleans_up(servers: Cluster, member: Daemon, tmp_path
     wait_for_states(servers, before)
     assert (member.get("/1.0/instances"), servers[3].get("/1.0/instances")) == ([URL], [])
 
-    member.lxc(*words)
+    member.lxc(*arguments)
     for one in (member, servers[3]):
         for volume in one.get("/1.0/storage-pools/default/volumes/custom?recursion=1"):
             one.delete(f"/1.0/storage-pools/default/volumes/custom/{volume['name']}")
@@ -449,9 +449,9 @@ def test_move_cancelled_by_another_client_keeps_the_source(servers: Cluster, mem
 
 
 @contextmanager
-def start_lxc(member: Daemon, *words: str) -> Iterator[subprocess.Popen[str]]:
+def start_lxc(member: Daemon, *arguments: str) -> Iterator[subprocess.Popen[str]]:
     # A shell ignores SIGINT in background jobs, and the tests may be one.
-    argv = [*host_of(member).enter, "env", "--default-signal=INT", "lxc", "--quiet", *words]
+    argv = [*host_of(member).enter, "env", "--default-signal=INT", "lxc", "--quiet", *arguments]
     with subprocess.Popen(
         argv, env=member.environment, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
     ) as client:

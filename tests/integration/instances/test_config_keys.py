@@ -113,11 +113,11 @@ def test_isolated_idmaps_do_not_overlap(boxes: Any) -> None:
     one = boxes(config={"security.idmap.isolated": "true"})
     other = boxes(config={"security.idmap.isolated": "true", "security.idmap.size": "131072"})
     maps = [box.run("cat", "/proc/self/uid_map").split() for box in (one, other)]
-    assert [words[2] for words in maps] == ["65536", "131072"]
-    ranges = [set(range(int(words[1]), int(words[1]) + int(words[2]), 65536)) for words in maps]
+    assert [message[2] for message in maps] == ["65536", "131072"]
+    ranges = [set(range(int(message[1]), int(message[1]) + int(message[2]), 65536)) for message in maps]
     assert not ranges[0] & ranges[1]
     bases = [box.config()["volatile.idmap.base"] for box in (one, other)]
-    assert bases == [words[1] for words in maps]
+    assert bases == [message[1] for message in maps]
 
 
 @pytest.mark.extension("id_map")
@@ -126,14 +126,14 @@ def test_raw_idmap_maps_host_id(boxes: Any) -> None:
     box = boxes(config={"security.idmap.isolated": "true", "raw.idmap": "both 9000000 1000"})
     assert ["1000", "9000000", "1"] in [line.split() for line in box.run("cat", "/proc/self/uid_map").splitlines()]
     assert box.status("sh", "-c", "echo x >/root/f && chown 1000:1000 /root/f") == 0
-    for line, words in {
+    for line, message in {
         "both 1000": "invalid raw.idmap line both 1000",
         "all 1 1": "invalid raw.idmap type all 1 1",
         "uid a 1": "invalid raw.idmap range a",
         "uid 1-2 1": "idmap ranges of different sizes uid 1-2 1",
         f"uid {box.config()['volatile.idmap.base']} 5": "Host id is in the range of subids",
     }.items():
-        with pytest.raises(ApiError, match=f"^{words}"):
+        with pytest.raises(ApiError, match=f"^{message}"):
             box.api.patch(box.url, {"config": {"raw.idmap": line}})
 
 
@@ -241,8 +241,8 @@ def test_memory_limit_below_usage_is_rejected(boxes: Any) -> None:
         pytest.skip("not applicable: cgroup v2 accepts a memory limit below the current usage")
     box = boxes()
     box.run("sh", "-c", "mount -t tmpfs none /mnt && dd if=/dev/zero of=/mnt/file bs=1M count=40")
-    words = r"Failed to set memory.limit_in_bytes to \d+: current usage is higher. Set a higher limit or stop"
-    with pytest.raises(ApiError, match=words):
+    message = r"Failed to set memory.limit_in_bytes to \d+: current usage is higher. Set a higher limit or stop"
+    with pytest.raises(ApiError, match=message):
         box.api.patch(box.url, {"config": {"limits.memory": "20MB"}})
 
 

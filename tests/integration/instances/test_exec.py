@@ -35,7 +35,7 @@ def container(server: Daemon, image: bytes) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("command", "status", "words"),
+    ("command", "status", "arguments"),
     [
         (("true",), 0, []),
         (("sh", "-c", "exit 42"), 42, []),
@@ -46,11 +46,11 @@ def container(server: Daemon, image: bytes) -> Iterator[str]:
 )
 @pytest.mark.parametrize("terminal", ["-t", "-T"])
 def test_exec_returns_exit_status_and_reports_start_errors(
-    server: Daemon, container: str, terminal: str, command: tuple[str, ...], status: int, words: list[bytes]
+    server: Daemon, container: str, terminal: str, command: tuple[str, ...], status: int, arguments: list[bytes]
 ) -> None:
     done = server.lxc("exec", terminal, container, "--", *command, check=False)
     assert done.returncode == status
-    assert [line for line in done.stderr.splitlines() if line.startswith(b"Error")] == words
+    assert [line for line in done.stderr.splitlines() if line.startswith(b"Error")] == arguments
 
 
 def test_exec_keeps_stdin_stdout_and_stderr_separate(server: Daemon, container: str) -> None:

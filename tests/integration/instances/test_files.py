@@ -166,12 +166,12 @@ def test_invalid_file_requests_are_rejected(server: Daemon, container: str) -> N
     assert get(server, container, "/no/such")[0] == 404
     assert server.request("GET", f"/1.0/containers/{container}/files")[0] == 400
     headers: Any
-    for path, headers, words in [
+    for path, headers, message in [
         ("/no/such/file", {}, "^Directory '/no/such' does not exist in the container$"),
         ("/etc", {}, "^Path already exists as a directory"),
         ("/root/x", {"type": "pipe"}, "^Bad file type: pipe$"),
     ]:
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             put(server, container, path, **headers)
     put(server, container, "/root/kept", b"kept")
     for kind in ("file", "directory", "symlink"):  # An unmapped owner must not create or truncate anything.

@@ -218,12 +218,12 @@ def test_update_is_atomic(server: Daemon, name: str) -> None:
     server.put(f"/1.0/containers/{name}", put | {"description": "second"})
     assert server.get(f"/1.0/containers/{name}")["config"] == before["config"]
     fields: Any
-    for fields, words in [
+    for fields, message in [
         ({"profiles": ["nobody"]}, "Profile doesn't exist: nobody"),
         ({"profiles": []}, r"No root device could be found\."),
         ({"devices": {"root": {"type": "disk", "path": "/", "pool": "other"}}}, r'The "other" storage pool doesn'),
     ]:
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             server.put(f"/1.0/containers/{name}", put | fields)
     assert server.get(f"/1.0/containers/{name}")["profiles"] == ["default"]
 

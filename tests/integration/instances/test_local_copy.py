@@ -125,7 +125,7 @@ def test_copy_of_running_container_starts(server: Daemon, image: bytes, name: st
 
 def test_invalid_copy_fails_with_lxd_error_message(server: Daemon, name: str) -> None:
     more: Any
-    for source, more, words in [
+    for source, more, message in [
         ("", {}, "must specify a source container"),
         ("nobody", {}, "Container 'nobody' not found"),
         (f"{name}/nobody", {}, "Snapshot 'nobody' not found"),
@@ -137,7 +137,7 @@ def test_invalid_copy_fails_with_lxd_error_message(server: Daemon, name: str) ->
     ]:
         with pytest.raises(ApiError) as refusal:
             copy(server, source, f"{name}-copy", **more)
-        assert str(refusal.value).startswith(words)
+        assert str(refusal.value).startswith(message)
     with pytest.raises(ApiError, match=f"^Container '{name}' already exists$"):
         copy(server, name, name)
     assert server.request("GET", f"/1.0/containers/{name}-copy")[0] == 404

@@ -72,7 +72,7 @@ def test_lxc_edits_metadata_and_templates(cluster: Cluster, container: str) -> N
 
 
 def test_invalid_template_request_fails_with_lxd_error_message(cluster: Cluster, container: str) -> None:
-    for method, path, code, words in [
+    for method, path, code, message in [
         ("POST", f"{url(container)}/templates", 400, "missing path argument"),
         ("PUT", f"{url(container)}/templates", 400, "missing path argument"),
         ("DELETE", f"{url(container)}/templates", 400, "missing path argument"),
@@ -84,7 +84,7 @@ def test_invalid_template_request_fails_with_lxd_error_message(cluster: Cluster,
     ]:
         for member in (cluster[1], cluster[2]):
             status, _, body = member.request(method, path, b"" if method in ("POST", "PUT") else None)
-            assert status == code and json.loads(body)["error"].startswith(words)
+            assert status == code and json.loads(body)["error"].startswith(message)
 
 
 def test_template_symlink_is_not_followed(cluster: Cluster, container: str) -> None:

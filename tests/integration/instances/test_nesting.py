@@ -58,13 +58,13 @@ def test_nested_container_runs(server: Daemon, outer: str) -> None:
     within(
         20, "the nested daemon is ready", lambda: run(server, str(LXD_NODE), "waitready", check=False).returncode == 0
     )
-    for words in (
+    for arguments in (
         "storage create default dir",
         "profile device add default root disk path=/ pool=default",
         "image import /root/image --alias bb",
         "launch bb inner",
     ):
-        run(server, "lxc", *words.split())
+        run(server, "lxc", *arguments.split())
     assert run(server, "lxc", "exec", "-T", "inner", "--", "hostname").stdout == b"inner\n"
     info = run(server, "lxc", "exec", "-T", "inner", "--", "cat", "/proc/self/uid_map").stdout.split()
     assert info == [b"0", b"65536", b"65536"]  # Relative to the outer container's ID map.

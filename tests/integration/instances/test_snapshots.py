@@ -135,7 +135,7 @@ def test_invalid_snapshot_request_fails_with_lxd_error_message(server: Daemon, n
     here = f"/1.0/containers/{name}"
     server.post(f"{here}/snapshots", {"name": "before"})
     server.post(f"{here}/snapshots", {"name": "other"})
-    for method, path, body, words in [
+    for method, path, body, message in [
         ("POST", f"{here}/snapshots", {"name": "a/b"}, "Snapshot names may not contain slashes"),
         ("POST", f"{here}/snapshots", {"name": ".."}, "Invalid snapshot name: '..'"),
         ("POST", f"{here}/snapshots", {"name": "before"}, f"Snapshot '{name}/before' already exists"),
@@ -160,7 +160,7 @@ def test_invalid_snapshot_request_fails_with_lxd_error_message(server: Daemon, n
     ]:
         with pytest.raises(ApiError) as refusal:
             server.call(method, path, body)
-        assert str(refusal.value).startswith(words)
+        assert str(refusal.value).startswith(message)
     assert snapshots(server, name) == ["before", "other"]
 
 

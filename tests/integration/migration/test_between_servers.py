@@ -247,7 +247,7 @@ def test_container_with_stalled_source_can_be_deleted(pair: tuple[Daemon, Daemon
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "message"),
     [
         ({"source": {"type": "migration", "mode": "nosuch"}}, "Mode 'nosuch' not implemented"),
         ({"source": {"type": "migration", "mode": "push"}, "architecture": ""}, "Architecture isn't supported"),
@@ -256,12 +256,12 @@ def test_container_with_stalled_source_can_be_deleted(pair: tuple[Daemon, Daemon
     ],
 )
 def test_invalid_migration_request_is_rejected_synchronously(
-    pair: tuple[Daemon, Daemon], body: dict[str, object], words: str
+    pair: tuple[Daemon, Daemon], body: dict[str, object], message: str
 ) -> None:
     status, _headers, data = pair[1].request(
         "POST", "/1.0/containers", {"name": "wrong", "architecture": "x86_64", **body}
     )
-    assert status >= 400 and words in json.loads(data)["error"]
+    assert status >= 400 and message in json.loads(data)["error"]
 
 
 @pytest.mark.extension("storage_api_remote_volume_handling")

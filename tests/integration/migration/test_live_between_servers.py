@@ -44,11 +44,11 @@ def test_source_crash_keeps_container_and_deletes_checkpoint(pair: tuple[Daemon,
 def test_container_resumes_on_source_when_restore_fails(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one, other = pair
     isolated = "security.idmap.isolated=true"
-    for changed, words in [("user.none=", "Missing parent 'br9'"), (isolated, "the ID map on the source server")]:
+    for changed, message in [("user.none=", "Missing parent 'br9'"), (isolated, "the ID map on the source server")]:
         run(*host_of(one).enter, "ip", "link", "add", "br9", "type", "bridge", check=False)
         nic = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "br9" if "none" in changed else "lxdbr0"}}
         one.patch(counter.url, {"devices": nic})
-        with pytest.raises(AssertionError, match=words):
+        with pytest.raises(AssertionError, match=message):
             one.lxc("copy", "this:c", "other:c", "--config", changed, timeout=400)
         assert other.get("/1.0/containers") == []
         assert not (other.directory / "storage-pools/default/containers/c").exists()

@@ -71,7 +71,7 @@ def test_move_keeps_config_files_and_snapshots(cluster: Cluster, name: str, new:
 
 def test_invalid_move_is_rejected(cluster: Cluster, name: str) -> None:
     cluster[1].post("/1.0/containers", {"name": f"{name}-new", "source": {"type": "none"}})
-    for target, new, words in [
+    for target, new, message in [
         ("m2", name, f"Container {name} is on member m2 already"),
         ("m9", name, "No cluster member called 'm9'"),
         ("m3", f"{name}-new", f"Name '{name}-new' already in use"),
@@ -79,7 +79,7 @@ def test_invalid_move_is_rejected(cluster: Cluster, name: str) -> None:
     ]:
         with pytest.raises(ApiError) as refusal:
             cluster[1].post(f"/1.0/containers/{name}?target={target}", {"name": new, "migration": True})
-        assert str(refusal.value) == words
+        assert str(refusal.value) == message
     assert volumes(cluster[2], name) == [True, True]
     foreign = cluster[3].directory / "storage-pools/default/containers" / name
     foreign.mkdir(parents=True)

@@ -92,8 +92,8 @@ def test_instance_only_pool_move_drops_snapshots(pools: Cluster, container: str)
 
 
 def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
-    def refused(words: str, **fields: object) -> None:
-        with pytest.raises(ApiError, match=words):
+    def refused(message: str, **fields: object) -> None:
+        with pytest.raises(ApiError, match=message):
             pools[1].post("/1.0/containers/c1", {"migration": True, "pool": "fast"} | fields)
 
     refused("not found", pool="nowhere")
@@ -163,8 +163,8 @@ def _on_disk(member: Daemon, directory: Path, path: str = "containers/c1/rootfs/
     mark = directory / path
     for _ in range(5):
         subprocess.run(["cp", "--sparse=always", member.directory / "disks/fast.img", directory / "disk"], check=True)
-        words = ("btrfs", "restore", "--snapshots", "--ignore-errors", str(directory / "disk"), str(directory))
-        subprocess.run(words, capture_output=True)
+        arguments = ("btrfs", "restore", "--snapshots", "--ignore-errors", str(directory / "disk"), str(directory))
+        subprocess.run(arguments, capture_output=True)
         if mark.exists():
             break
     return mark.read_text()

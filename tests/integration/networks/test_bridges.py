@@ -18,7 +18,7 @@ def addresses(member: Daemon, name: str) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "message"),
     [
         ({}, "No name provided"),
         ({"name": "a"}, r"Interface name is too short \(minimum 2 characters\)"),
@@ -31,8 +31,8 @@ def addresses(member: Daemon, name: str) -> set[str]:
         ({"name": "br1", "config": {"ipv4.address": "10.1.0.0/24"}}, "Not a usable IPv4 address: 10.1.0.0/24"),
     ],
 )
-def test_invalid_network_fails_with_lxd_error_message(server: Daemon, body: object, words: str) -> None:
-    with pytest.raises(ApiError, match=words) as refused:
+def test_invalid_network_fails_with_lxd_error_message(server: Daemon, body: object, message: str) -> None:
+    with pytest.raises(ApiError, match=message) as refused:
         server.post(NETWORKS, body)
     assert refused.value.code == 400
     assert links(server) == {"lo", "eth0", "lxdbr0"}

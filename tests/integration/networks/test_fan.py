@@ -48,9 +48,9 @@ def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, clu
 
 
 def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) -> None:
-    def refuse(words: str, **config: str) -> None:
+    def refuse(message: str, **config: str) -> None:
         given = {key.replace("__", "."): value for key, value in config.items()}
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             cluster[1].post(NETWORKS, {"name": "fan1", "config": given})
         within(
             10,

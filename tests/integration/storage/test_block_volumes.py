@@ -18,14 +18,14 @@ class Disks:
         self.cluster, self.pool, self.api = cluster, pool, cluster[1]
         self.url = f"/1.0/storage-pools/{pool}/volumes/custom"
 
-    def do(self, verb: str, *words: str) -> None:
-        self.api.lxc("storage", "volume", verb, self.pool, *words)
+    def do(self, verb: str, *arguments: str) -> None:
+        self.api.lxc("storage", "volume", verb, self.pool, *arguments)
 
-    def copy(self, source: str, target: str, *words: str, member: int = 2) -> str:
+    def copy(self, source: str, target: str, *arguments: str, member: int = 2) -> str:
         """Copy a volume and return the stderr of `lxc`."""
         places = ("--target", "m2", "--destination-target", f"m{member}")
         copy = ("storage", "volume", "copy", f"{self.pool}/{source}", f"{self.pool}/{target}")
-        return self.api.lxc(*copy, *places, *words, check=False).stderr.decode()
+        return self.api.lxc(*copy, *places, *arguments, check=False).stderr.decode()
 
     def file(self, name: str, member: int = 2) -> Path:
         return self.cluster[member].mounted / f"storage-pools/{self.pool}/custom/default_{name}/root.img"

@@ -148,9 +148,9 @@ def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
         os.fsync(file.fileno())
     pool.terminate()  # Usage is checked at startup and then once a minute.
     pool.start().wait_ready()
-    words = 'Storage pool "fast" has used 93% of its space: delete'
-    within(10, "the status shows the warning", lambda: words in pool.command("cluster", "status").stdout.decode())
-    assert words in pool.output()
+    message = 'Storage pool "fast" has used 93% of its space: delete'
+    within(10, "the status shows the warning", lambda: message in pool.command("cluster", "status").stdout.decode())
+    assert message in pool.output()
 
 
 def test_pool_is_remounted_after_reboot(pool: Daemon) -> None:
@@ -212,8 +212,8 @@ def test_pool_resize_affects_only_target_member(cluster: Cluster) -> None:
     def sizes() -> list[int]:
         return [one.get("/1.0/storage-pools/small/resources")["space"]["total"] >> 20 for one in cluster.members]
 
-    def refusal(*words: str) -> str:
-        return cluster[1].lxc("storage", "set", "small", *words, check=False).stderr.decode()
+    def refusal(*arguments: str) -> str:
+        return cluster[1].lxc("storage", "set", "small", *arguments, check=False).stderr.decode()
 
     for member in cluster.members:
         cluster[1].lxc("storage", "create", "small", "btrfs", "size=256MiB", "--target", member.name)

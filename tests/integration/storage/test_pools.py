@@ -16,7 +16,7 @@ POOLS = "/1.0/storage-pools"
 
 
 @pytest.mark.parametrize(
-    ("body", "code", "words"),
+    ("body", "code", "message"),
     [
         ({}, 400, "No name provided"),
         ({"name": "a/b", "driver": "dir"}, 400, "Storage pool names may not contain slashes"),
@@ -37,10 +37,10 @@ POOLS = "/1.0/storage-pools"
         ({"name": "p", "driver": "dir", "config": {"source": "x"}}, 500, 'invalid "source" property'),
     ],
 )
-def test_invalid_pool_fails_with_lxd_error_message(server: Daemon, body: object, code: int, words: str) -> None:
+def test_invalid_pool_fails_with_lxd_error_message(server: Daemon, body: object, code: int, message: str) -> None:
     with pytest.raises(ApiError, match=r".") as refused:
         server.post(POOLS, body)
-    assert (refused.value.code, str(refused.value)[: len(words)]) == (code, words)
+    assert (refused.value.code, str(refused.value)[: len(message)]) == (code, message)
     assert server.get(POOLS) == [f"{POOLS}/default"]
 
 

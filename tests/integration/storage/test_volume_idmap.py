@@ -81,13 +81,13 @@ def test_volume_is_shifted_to_container_idmap(server: Daemon, launch: Launch, fi
 def test_containers_with_different_idmaps_take_turns(server: Daemon, launch: Launch) -> None:
     launch("one")
     run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f")
-    words = 'Idmaps of container "one" and storage volume "vol" are not identical.* Stop one first'
+    message = 'Idmaps of container "one" and storage volume "vol" are not identical.* Stop one first'
     for number, config in enumerate((OTHER, {"security.privileged": "true"})):
         name = launch(f"other-{number}", config, none={"type": "none"})
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             server.patch(f"/1.0/containers/{name}", {"devices": {"data": DISK}})
         assert "data" not in server.get(f"/1.0/containers/{name}")["devices"]
-    with pytest.raises(ApiError, match=words):
+    with pytest.raises(ApiError, match=message):
         launch("late", OTHER)
     server.put("/1.0/containers/one/state", {"action": "stop", "force": True})
     server.put("/1.0/containers/late/state", {"action": "start"})

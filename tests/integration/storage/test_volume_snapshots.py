@@ -21,12 +21,12 @@ class Pool:
         self.cluster, self.name, self.api = cluster, name, cluster[1]
         self.url = f"/1.0/storage-pools/{name}/volumes/custom"
 
-    def do(self, verb: str, *words: str) -> str:
-        return self.api.lxc("storage", "volume", verb, self.name, *words).stdout.decode()
+    def do(self, verb: str, *arguments: str) -> str:
+        return self.api.lxc("storage", "volume", verb, self.name, *arguments).stdout.decode()
 
-    def copy(self, source: str, target: str, *words: str, member: int = 2) -> None:
+    def copy(self, source: str, target: str, *arguments: str, member: int = 2) -> None:
         places = ("--target", "m2", "--destination-target", f"m{member}")
-        self.api.lxc("storage", "volume", "copy", f"{self.name}/{source}", target, *places, *words)
+        self.api.lxc("storage", "volume", "copy", f"{self.name}/{source}", target, *places, *arguments)
 
     def path(self, volume: str = "v", member: int = 2) -> Path:
         return self.cluster[member].mounted / "storage-pools" / self.name / "custom" / f"default_{volume}"

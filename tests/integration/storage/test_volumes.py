@@ -32,7 +32,7 @@ def test_volume_is_created_copied_renamed_and_deleted(server: Daemon) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "message"),
     [
         ({"type": "custom"}, "No name provided"),
         ({"name": "a/b", "type": "custom"}, "Storage volume names may not contain slashes"),
@@ -42,8 +42,8 @@ def test_volume_is_created_copied_renamed_and_deleted(server: Daemon) -> None:
         ({"name": "v", "type": "custom", "config": {"size": "1GB"}}, "the key size cannot be used with dir"),
     ],
 )
-def test_invalid_volume_fails_with_lxd_error_message(server: Daemon, body: object, words: str) -> None:
-    with pytest.raises(ApiError, match=words):
+def test_invalid_volume_fails_with_lxd_error_message(server: Daemon, body: object, message: str) -> None:
+    with pytest.raises(ApiError, match=message):
         server.post(f"{POOLS}/default/volumes", body)
     assert server.get(f"{POOLS}/default/volumes") == []
 
@@ -165,12 +165,12 @@ def test_container_volume_has_its_own_config(cluster: Cluster) -> None:
     cluster[3].lxc("storage", "volume", "set", "default", "container/keyed", "user.a", "b")
     cluster[3].put(volume, {"config": {"user.a": "b"}, "description": "d"})
     cluster[1].patch(volume, {"config": {"user.c": "d"}})
-    for config, words in (
+    for config, message in (
         ({"size": "1GB"}, r"lxc config device set keyed root size="),
         ({"nonsense": "x"}, "Invalid storage volume configuration key: nonsense"),
         ({"volatile.idmap.last": "[]"}, r"The \[volatile.idmap.last\] properties cannot be changed"),
     ):
-        with pytest.raises(ApiError, match=words):
+        with pytest.raises(ApiError, match=message):
             cluster[3].patch(volume, {"config": config})
     cluster[1].post("/1.0/containers/keyed", {"name": "renamed"})
     info = cluster[2].get(f"{POOLS}/default/volumes/container/renamed")

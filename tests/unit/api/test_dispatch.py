@@ -87,7 +87,7 @@ async def test_response_envelope_matches_lxd(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "status", "words"),
+    ("name", "status", "message"),
     [
         ("missing", 404, "not found"),
         ("taken", 409, "already exists"),
@@ -97,16 +97,16 @@ async def test_response_envelope_matches_lxd(tmp_path: Path) -> None:
         ("group", 404, "in a nursery"),
     ],
 )
-async def test_exceptions_map_to_json_errors(tmp_path: Path, name: str, status: int, words: str) -> None:
+async def test_exceptions_map_to_json_errors(tmp_path: Path, name: str, status: int, message: str) -> None:
     async with single_member(tmp_path, ROUTES) as site:
         response = await site.request("GET", f"/1.0/things/{name}")
         assert response.status == status
-        assert response.json == NO_ANSWER | {"error": words, "error_code": status, "type": "error"}
+        assert response.json == NO_ANSWER | {"error": message, "error_code": status, "type": "error"}
         assert response.headers["x-content-type-options"] == "nosniff"
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "status", "words"),
+    ("method", "path", "status", "message"),
     [
         ("GET", "/1.0/", 404, "not found"),
         ("GET", "/1.0/nothing", 404, "not found"),
@@ -119,10 +119,10 @@ async def test_exceptions_map_to_json_errors(tmp_path: Path, name: str, status: 
         ("BREW", "/1.0", 404, "Method 'BREW' not found"),
     ],
 )
-async def test_unknown_paths_and_methods(tmp_path: Path, method: str, path: str, status: int, words: str) -> None:
+async def test_unknown_paths_and_methods(tmp_path: Path, method: str, path: str, status: int, message: str) -> None:
     async with single_member(tmp_path, ROUTES) as site:
         response = await site.request(method, path)
-        assert (response.status, response.json["error"]) == (status, words)
+        assert (response.status, response.json["error"]) == (status, message)
 
 
 async def test_root_is_open_to_all_methods_and_clients(tmp_path: Path) -> None:

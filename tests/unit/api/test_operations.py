@@ -130,11 +130,11 @@ async def test_oldest_results_are_dropped_when_over_budget(
 
 
 @pytest.mark.parametrize(
-    ("failure", "words"),
+    ("failure", "message"),
     [(NotFound(), "not found"), (Invalid("no good"), "no good"), (ExceptionGroup("g", [OSError("disk")]), "disk")],
 )
 async def test_exception_becomes_operation_error(
-    autojump_clock: trio.testing.MockClock, failure: Exception, words: str
+    autojump_clock: trio.testing.MockClock, failure: Exception, message: str
 ) -> None:
     async def run(_: Operation) -> None:
         raise failure
@@ -142,7 +142,7 @@ async def test_exception_becomes_operation_error(
     async with trio.open_nursery() as nursery:
         operation = make(nursery).create(kind="task", description="", run=run)
         await operation.wait()
-        assert (operation.status, operation.err) == (400, words)
+        assert (operation.status, operation.err) == (400, message)
 
 
 async def test_cancel_interrupts_operation(autojump_clock: trio.testing.MockClock) -> None:

@@ -20,10 +20,10 @@ def mapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     entry = tmp_path / "kernel" / "99999"
     entry.parent.mkdir()
 
-    async def rbd(_self: CephCli, *words: str, **_: object) -> str:
-        if words[:2] != ("device", "map"):
+    async def rbd(_self: CephCli, *arguments: str, **_: object) -> str:
+        if arguments[:2] != ("device", "map"):
             return "[]"
-        pool, name = words[-1].split("/")
+        pool, name = arguments[-1].split("/")
         entry.mkdir()
         for file, text in {"pool": pool, "name": name, "current_snap": "-", "client_addr": "10.0.0.1:0/1"}.items():
             (entry / file).write_text(text)

@@ -205,7 +205,7 @@ def test_ids_are_translated_both_ways() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "message"),
     [
         ("both 1", "invalid raw.idmap line both 1"),
         ("all 1 2", "invalid raw.idmap type all 1 2"),
@@ -214,8 +214,8 @@ def test_ids_are_translated_both_ways() -> None:
         ("uid 1-3 2", "idmap ranges of different sizes uid 1-3 2"),
     ],
 )
-def test_invalid_raw_idmap_line_is_rejected(line: str, words: str) -> None:
-    with pytest.raises(ValueError, match=f"^{words}$"):
+def test_invalid_raw_idmap_line_is_rejected(line: str, message: str) -> None:
+    with pytest.raises(ValueError, match=f"^{message}$"):
         idmap.parse_raw(line)
 
 

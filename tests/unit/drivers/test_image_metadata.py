@@ -31,7 +31,7 @@ def test_property_scalars_are_kept_as_strings() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("architecture: x86_64", "Missing creation date."),
         ("architecture: x86_64\ncreation_date: 0", "Missing creation date."),
@@ -45,8 +45,8 @@ def test_property_scalars_are_kept_as_strings() -> None:
         ("a: &a [*a]", "Could not parse metadata.yaml: |Architecture"),
     ],
 )
-def test_invalid_metadata_gives_lxd_error(text: str, words: str) -> None:
-    with pytest.raises(DriverError, match=words):
+def test_invalid_metadata_gives_lxd_error(text: str, message: str) -> None:
+    with pytest.raises(DriverError, match=message):
         parse(text.encode())
 
 

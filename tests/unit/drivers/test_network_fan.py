@@ -48,6 +48,6 @@ def test_bridge_mtu_fits_underlay() -> None:
         ("10.66.0.0/16", "10.0.0.0/16", "Underlay or overlay networks too large to accommodate the FAN"),
     ],
 )
-def test_unsupported_subnet_sizes_are_rejected(overlay: str, underlay: str, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_unsupported_subnet_sizes_are_rejected(overlay: str, underlay: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         flat(overlay, underlay, "10.0.0.1")

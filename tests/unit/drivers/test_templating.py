@@ -85,7 +85,7 @@ def test_rendering_matches_lxd(text: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("{{ unclosed", "is not closed"),
         ("{% if true %}", "'endif' is missing"),
@@ -105,8 +105,8 @@ def test_rendering_matches_lxd(text: str, expected: str) -> None:
         ("{% verbatim %}", "is not closed"),
     ],
 )
-def test_invalid_template_is_rejected(text: str, words: str) -> None:
-    with pytest.raises(TemplateError, match=words):
+def test_invalid_template_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(TemplateError, match=message):
         render(text, VARIABLES)
 
 

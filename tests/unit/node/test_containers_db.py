@@ -203,12 +203,12 @@ def test_update_cannot_change_root_disk_pool(world: ContainerDatabase) -> None:
     world.transact(lambda draft: profile_db.create(draft, Profile(name="other", devices=other)))
     world.create("c1", devices=ROOT)
     fields: Any
-    for fields, words in [
+    for fields, message in [
         ({"devices": {}, "profiles": ["bare"]}, "rely on a profile's root disk device but none was found"),
         ({"devices": other}, "The new local root disk device would change the storage pool"),
         ({"devices": {}, "profiles": ["other"]}, "Using the profile's root disk device would change the storage pool"),
     ]:
-        with pytest.raises(NodeError, match=words):
+        with pytest.raises(NodeError, match=message):
             world.update("c1", **fields)
 
 

@@ -23,7 +23,7 @@ from tests.harness.tls_key_updates import KeyUpdates
 
 
 @pytest.mark.parametrize(
-    ("answer", "words"),
+    ("answer", "message"),
     [
         ("HTTP/1.1 302 Found\r\nLocation: {url}/on\r\n\r\n", "/path redirects more than 10 times"),
         ("HTTP/1.1 302 Found\r\nLocation: http://[x\r\n\r\n", r"redirects to 'http://\[x': "),
@@ -34,10 +34,10 @@ from tests.harness.tls_key_updates import KeyUpdates
         ("", "no data received for 0.2 s"),
     ],
 )
-async def test_invalid_response_is_an_error(answer: str, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalid_response_is_an_error(answer: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_client, "_READ_TIMEOUT", 0.2)
     async with answering(answer) as url:
-        with pytest.raises(NodeError, match=words):
+        with pytest.raises(NodeError, match=message):
             await http_client.fetch(f"{url}/path", limit=10)
 
 
@@ -75,7 +75,7 @@ async def test_authorization_is_not_sent_to_other_host_on_redirect() -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "words"),
+    ("url", "message"),
     [
         ("ftp://x/", 'unsupported protocol scheme "ftp"'),
         ("x", 'unsupported protocol scheme ""'),
@@ -86,8 +86,8 @@ async def test_authorization_is_not_sent_to_other_host_on_redirect() -> None:
         ("http://127.0.0.1:1/", "Unable to connect to: 127.0.0.1:1: "),
     ],
 )
-async def test_invalid_or_unreachable_url_gives_clear_error(url: str, words: str) -> None:
-    with pytest.raises(NodeError, match=words):
+async def test_invalid_or_unreachable_url_gives_clear_error(url: str, message: str) -> None:
+    with pytest.raises(NodeError, match=message):
         await http_client.fetch(url, limit=10)
 
 

@@ -61,7 +61,7 @@ def test_size_scales_with_suffix(number: int, suffix: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "words"),
+    ("key", "value", "message"),
     [
         ("limits.nothing", "1", "Unknown configuration key: limits.nothing"),
         ("limits.kernel.", "1", "Unknown configuration key: limits.kernel."),
@@ -78,10 +78,10 @@ def test_size_scales_with_suffix(number: int, suffix: str) -> None:
         ("raw.lxc", "lxc.net.0.type = none", "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed"),
     ],
 )
-def test_invalid_container_config_gives_lxd_error(key: str, value: str, words: str) -> None:
+def test_invalid_container_config_gives_lxd_error(key: str, value: str, message: str) -> None:
     with pytest.raises(InvalidKey) as caught:
         validate_config({key: value})
-    assert str(caught.value).startswith(words)
+    assert str(caught.value).startswith(message)
 
 
 def test_empty_value_is_valid_for_every_key() -> None:
@@ -109,7 +109,7 @@ def test_cpu_allowance_is_percentage_or_quota() -> None:
 
 
 @pytest.mark.parametrize(
-    ("device", "words"),
+    ("device", "message"),
     [
         ({}, "Missing device type for device 'd'"),
         ({"type": "toaster"}, "Invalid device type for device 'd'"),
@@ -128,10 +128,10 @@ def test_cpu_allowance_is_percentage_or_quota() -> None:
         ),
     ],
 )
-def test_invalid_device_gives_lxd_error(device: dict[str, str], words: str) -> None:
+def test_invalid_device_gives_lxd_error(device: dict[str, str], message: str) -> None:
     with pytest.raises(ValueError) as caught:
         validate_devices({"d": device})
-    assert str(caught.value).startswith(words)
+    assert str(caught.value).startswith(message)
 
 
 def test_expanded_devices_require_root_disk() -> None:
@@ -149,11 +149,11 @@ def test_wildcard_key_needs_nonempty_match() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "words"),
+    ("name", "message"),
     [(".x", "must not start with"), ("../x", "must not start"), ("a b", "can only contain"), ("", "can")],
 )
-def test_device_names_follow_lxd_rules(name: str, words: str) -> None:
+def test_device_names_follow_lxd_rules(name: str, message: str) -> None:
     for good in ("127.0.0.1", "::1", "_valid-name", "/foo"):
         validate_devices({good: {"type": "none"}})
-    with pytest.raises(ValueError, match=f'^Device validation failed for "{name}": Name {words}'):
+    with pytest.raises(ValueError, match=f'^Device validation failed for "{name}": Name {message}'):
         validate_devices({name: {"type": "none"}})

@@ -10,7 +10,7 @@ _FAN = {"bridge.mode": "fan"}
 
 
 @pytest.mark.parametrize(
-    ("name", "config", "words"),
+    ("name", "config", "message"),
     [
         ("br0", {"ipv4.adress": "x"}, "Invalid network configuration key: ipv4.adress"),
         ("br0", {"tunnel.one": "x"}, "Invalid network configuration key: tunnel.one"),
@@ -41,8 +41,8 @@ _FAN = {"bridge.mode": "fan"}
         ("br0", _FAN | {"fan.underlay_subnet": "10.0.0.1/16"}, "Not an IPv4 network address: 10.0.0.1/16"),
     ],
 )
-def test_invalid_config_is_rejected(name: str, config: dict[str, str], words: str) -> None:
-    with pytest.raises(InvalidKey, match=words):
+def test_invalid_config_is_rejected(name: str, config: dict[str, str], message: str) -> None:
+    with pytest.raises(InvalidKey, match=message):
         keys.check(name, config)
 
 
@@ -53,7 +53,7 @@ def test_valid_config_is_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "words"),
+    ("name", "message"),
     [
         ("", "No name provided"),
         ("a", "Interface name is too short"),
@@ -62,6 +62,6 @@ def test_valid_config_is_accepted() -> None:
         ("..", "Interface name contains invalid characters"),
     ],
 )
-def test_invalid_name_is_rejected(name: str, words: str) -> None:
-    with pytest.raises(ValueError, match=words):
+def test_invalid_name_is_rejected(name: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         keys.check_name(name)

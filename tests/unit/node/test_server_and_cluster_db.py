@@ -61,7 +61,7 @@ def test_member_specific_keys_apply_to_one_member(world: FakeDatabase) -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "words"),
+    ("values", "message"),
     [
         ({"core.nothing": "x"}, "cannot set 'core.nothing' to 'x': unknown key"),
         (
@@ -94,10 +94,10 @@ def test_member_specific_keys_apply_to_one_member(world: FakeDatabase) -> None:
         ),
     ],
 )
-def test_invalid_setting_gives_lxd_error(world: FakeDatabase, values: dict[str, object], words: str) -> None:
+def test_invalid_setting_gives_lxd_error(world: FakeDatabase, values: dict[str, object], message: str) -> None:
     with pytest.raises(Invalid) as caught:
         world.transact(lambda draft: setting_db.change(draft, 1, values, "", replace=False))
-    assert str(caught.value).startswith(words)
+    assert str(caught.value).startswith(message)
 
 
 def test_default_port_is_added_to_addresses() -> None:
@@ -205,13 +205,13 @@ def test_profile_create_update_rename_delete(world: FakeDatabase) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "words"),
+    ("name", "message"),
     [("", "No name provided"), ("a/b", "Profile names may not contain slashes"), ("..", "Invalid profile name '..'")],
 )
-def test_invalid_profile_name_is_rejected(world: FakeDatabase, name: str, words: str) -> None:
+def test_invalid_profile_name_is_rejected(world: FakeDatabase, name: str, message: str) -> None:
     with pytest.raises(Invalid) as caught:
         world.transact(lambda draft: profile_db.create(draft, Profile(name=name)))
-    assert str(caught.value).startswith(words)
+    assert str(caught.value).startswith(message)
 
 
 def test_used_and_default_profiles_cannot_be_deleted(world: FakeDatabase) -> None:
@@ -278,7 +278,7 @@ def test_interrupted_join_is_found_by_fingerprint(clustered: FakeDatabase) -> No
 
 
 @pytest.mark.parametrize(
-    ("other", "words"),
+    ("other", "message"),
     [
         (joiner(name="a"), "cluster already has node with name a"),
         (joiner(address="192.0.2.1:8443"), "cluster already has node with address 192.0.2.1:8443"),
@@ -286,8 +286,8 @@ def test_interrupted_join_is_found_by_fingerprint(clustered: FakeDatabase) -> No
         (msgspec.structs.replace(joiner(), level=0), "schema version mismatch"),
     ],
 )
-def test_conflicting_or_invalid_joiner_is_rejected(clustered: FakeDatabase, other: Member, words: str) -> None:
-    with pytest.raises(Invalid, match=f"^{words}"):
+def test_conflicting_or_invalid_joiner_is_rejected(clustered: FakeDatabase, other: Member, message: str) -> None:
+    with pytest.raises(Invalid, match=f"^{message}"):
         clustered.transact(lambda draft: member_db.accept(draft, other))
 
 

@@ -7,7 +7,7 @@ from lxdnode.drivers.storage import keys
 
 
 @pytest.mark.parametrize(
-    ("driver", "config", "words"),
+    ("driver", "config", "message"),
     [
         ("dir", {"sorce": "x"}, "Invalid storage pool configuration key: sorce"),
         ("dir", {"size": "1GB"}, "the key size cannot be used with DIR storage pools"),
@@ -24,13 +24,13 @@ from lxdnode.drivers.storage import keys
         ("lvm", {"lvm.use_thinpool": "no", "lvm.thinpool_name": "x"}, 'the key "lvm.use_thinpool" cannot be set'),
     ],
 )
-def test_pool_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], words: str) -> None:
-    with pytest.raises(InvalidKey, match=words):
+def test_pool_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], message: str) -> None:
+    with pytest.raises(InvalidKey, match=message):
         keys.check_pool(driver, config)
 
 
 @pytest.mark.parametrize(
-    ("driver", "config", "words"),
+    ("driver", "config", "message"),
     [
         ("dir", {"size": "1GB"}, "the key size cannot be used with dir storage volumes"),
         ("btrfs", {"block.filesystem": "xfs"}, "the key block.filesystem cannot be used with btrfs storage volumes"),
@@ -39,8 +39,8 @@ def test_pool_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, 
         ("dir", {"volatile.idmap.last": "0"}, "Invalid id map: "),
     ],
 )  # fmt: skip
-def test_volume_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], words: str) -> None:
-    with pytest.raises(InvalidKey, match=words):
+def test_volume_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], message: str) -> None:
+    with pytest.raises(InvalidKey, match=message):
         keys.check_volume(driver, config)
 
 

@@ -29,11 +29,11 @@ def tarball(path: Path, name: str, text: bytes) -> Path:
     return path
 
 
-@pytest.mark.parametrize(("size", "words"), [(30_000, "Architecture isn't supported"), (400_000, "more than 100000")])
-async def test_large_image_metadata_does_not_block_event_loop(tmp_path: Path, size: int, words: str) -> None:
+@pytest.mark.parametrize(("size", "message"), [(30_000, "Architecture isn't supported"), (400_000, "more than 100000")])
+async def test_large_image_metadata_does_not_block_event_loop(tmp_path: Path, size: int, message: str) -> None:
     image = tarball(tmp_path / "image", "metadata.yaml", b"a: [" + b"a," * size + b"]")
     async with assert_loop_responsive():
-        with pytest.raises(DriverError, match=words):
+        with pytest.raises(DriverError, match=message):
             await metadata.read(image)
 
 
@@ -70,12 +70,13 @@ class Source:
 
 
 @pytest.mark.parametrize(
-    ("size", "words"), [(MAX_MESSAGE_SIZE - 100, "snapshots, at most"), (4 * MAX_MESSAGE_SIZE, "bytes, at most")]
+    ("size", "expected_message"),
+    [(MAX_MESSAGE_SIZE - 100, "snapshots, at most"), (4 * MAX_MESSAGE_SIZE, "bytes, at most")],
 )
-async def test_oversized_migration_header_is_rejected(size: int, words: str) -> None:
+async def test_oversized_migration_header_is_rejected(size: int, expected_message: str) -> None:
     message = encode_header(Header()) + b"\x22\x01a" * (size // 3)  # Snapshot names.
     async with assert_loop_responsive():
-        with pytest.raises(NodeError, match=words):
+        with pytest.raises(NodeError, match=expected_message):
             await Sink(cast(Any, Source(message)), print).receive_header()
 
 

@@ -209,8 +209,8 @@ async def test_mistaken_recovery_is_undone_by_restarting_other_members(tmp_path:
     assert isinstance(await log.commit(put(log.state, "after", b"")), Committed)
 
 
-@pytest.mark.parametrize("words", ["there is no snapshot", "does not match the Raft log"])
-async def test_missing_or_foreign_snapshot_is_corruption(tmp_path: Path, nursery: trio.Nursery, words: str) -> None:
+@pytest.mark.parametrize("message", ["there is no snapshot", "does not match the Raft log"])
+async def test_missing_or_foreign_snapshot_is_corruption(tmp_path: Path, nursery: trio.Nursery, message: str) -> None:
     """Otherwise `lxd-node store verify` would pass on a store that no daemon can start from."""
     await filled(tmp_path / "raft", nursery, 3)
     contents = recovery.read(tmp_path / "raft")
@@ -218,7 +218,7 @@ async def test_missing_or_foreign_snapshot_is_corruption(tmp_path: Path, nursery
         recovery.start_new_epoch(tmp_path / str(epoch), contents, epoch, put(contents.state, "renewed", b"yes"))
     own, foreign = (tmp_path / epoch / name_of(contents.state.index + 1) for epoch in "23")
     own.unlink()
-    if words == "does not match the Raft log":
+    if message == "does not match the Raft log":
         foreign.rename(own)
-    with pytest.raises(CorruptionError, match=words):
+    with pytest.raises(CorruptionError, match=message):
         recovery.read(own.parent)
