@@ -25,7 +25,7 @@ from lxdnode.api.server.listener import Server, bind_unix, serve_unix
 from lxdnode.api.server.tls_listener import TlsListener
 from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node import garbage_collector, logging
+from lxdnode.node import garbage_collector, logging, systemd
 from lxdnode.node.cluster import health, resync, upgrade, voters
 from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
@@ -120,10 +120,13 @@ class _Daemon:
         self._events = events
         self._peers: Peers | None = None
         self._host_may_change = trio.Event()
+        self._notifier = systemd.Notifier()
 
     async def main(self) -> None:
         """Open the database, start the API and the host services, and run until shutdown is requested."""
-        listening = bind_unix(self._directory / "unix.socket", self._group)
+        socket_path = self._directory / "unix.socket"
+        activated = systemd.take_socket(socket_path)
+        listening = activated or bind_unix(socket_path, self._group)
         _use_private_tmpdir(self._directory / "tmp")
         try:
             async with trio.open_nursery() as nursery:
@@ -143,11 +146,13 @@ class _Daemon:
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
                 await self._wait_for_shutdown(node)
+                self._notifier.send("STOPPING=1", "STATUS=Shutting down")
                 network.close(network.addresses)
                 await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
         finally:
-            (self._directory / "unix.socket").unlink(missing_ok=True)
+            if not activated:  # systemd keeps its socket open for the next daemon.
+                socket_path.unlink(missing_ok=True)
 
     def _node(self, opened: RaftNode, own: KeyPair, nursery: trio.Nursery) -> Node:
         """Build the daemon state that all services share."""
@@ -238,6 +243,8 @@ class _Daemon:
             await nursery.start(parts.containers.run, recorded, serve_guest)
             await parts.images.recover()
             parts.node.ready.set()
+            await parts.containers.boot.done.wait()
+            self._notifier.send("STATUS=Running")
 
     async def _on_host(self, follower: RaftTask, own: RaftNode) -> None:
         await self._host_may_change.wait()
@@ -275,9 +282,12 @@ class _Daemon:
                 return
 
     async def _wait_for_shutdown(self, node: Node) -> None:
-        """Wait for a termination signal or for `lxd-node shutdown`."""
+        """Report readiness to systemd, and wait for a termination signal or for `lxd-node shutdown`."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_on_signal, node, nursery.cancel_scope.cancel)
+            await nursery.start(_on_signal, node, nursery.cancel_scope.cancel)
+            # Readiness does not wait for quorum. systemd would block the boot and then kill a member that the others
+            # need in order to reach it.
+            self._notifier.send("READY=1", "STATUS=Waiting for quorum and starting containers")
             await node.shutdown.wait()
             nursery.cancel_scope.cancel()
 
@@ -368,8 +378,9 @@ def _use_private_tmpdir(directory: Path) -> None:
     tempfile.tempdir = str(directory)
 
 
-async def _on_signal(node: Node, end: Callable[[], None]) -> None:
+async def _on_signal(node: Node, end: Callable[[], None], task_status: trio.TaskStatus[None]) -> None:
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGPWR, signal.SIGQUIT) as signals:
+        task_status.started()
         async for number in signals:
             logger.info("received shutdown signal", signal=signal.Signals(number).name)
             if number == signal.SIGPWR:

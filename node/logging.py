@@ -1,4 +1,4 @@
-"""Configure daemon logging to stderr or a file, and forward every record to event listeners."""
+"""Configure daemon logging to stderr, the journal or a file, and forward every record to event listeners."""
 
 import logging
 import os
@@ -10,22 +10,29 @@ from typing import TextIO, cast
 import structlog
 from structlog.typing import Processor
 
+from lxdnode.node import systemd
+
 _SECRET = re.compile(r"(?<=[?&]secret=)\w+")
 """Matches a token secret in a logged URL. After a failed request, the token is still valid."""
+_SYSLOG_PRIORITIES = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 
 
 def configure(level: str, logfile: str | None, listeners: Processor) -> None:
     """Set up logging at `level` (debug, info or warning). `listeners` receives all records regardless of level."""
     min_level = getattr(logging, level.upper())
     out = os.open(logfile, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640) if logfile else sys.stderr.fileno()
+    render: list[Processor] = [structlog.processors.format_exc_info]
+    if systemd.is_journal(out):
+        render.append(_journal_renderer())
+    else:
+        render.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
+        render.append(structlog.dev.ConsoleRenderer(colors=os.isatty(out)))
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
             listeners,
             _level_filter(min_level),
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.format_exc_info,
-            structlog.dev.ConsoleRenderer(colors=os.isatty(out)),
+            *render,
         ],
         logger_factory=structlog.WriteLoggerFactory(cast(TextIO, _LogOutput(out))),
         cache_logger_on_first_use=True,
@@ -44,6 +51,17 @@ class _LogOutput:
 
     def flush(self) -> None:
         """Do nothing: writes are unbuffered."""
+
+
+def _journal_renderer() -> Processor:
+    """Return a renderer that starts each line with its syslog priority. The journal records the time itself."""
+    console = structlog.dev.ConsoleRenderer(colors=False)
+
+    def render(logger: object, method: str, record: structlog.typing.EventDict) -> str:
+        priority = _SYSLOG_PRIORITIES.get(record.pop("level"), _SYSLOG_PRIORITIES["error"])
+        return "\n".join(f"<{priority}>{line}" for line in console(logger, method, record).splitlines())
+
+    return render
 
 
 def _level_filter(min_level: int) -> Processor:

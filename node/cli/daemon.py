@@ -57,11 +57,15 @@ def waitready(directory: str | None, timeout: float | None) -> None:
 )
 def shutdown(directory: str | None, timeout: float | None) -> None:
     """Stop this member's containers and its daemon, and wait for the daemon to exit."""
+    from lxdnode.drivers.linux.process import Process  # Slow to import, and no other command needs it.
+
     client = Client(state_directory(directory), timeout)
     with progress("stopping the containers"):
+        # The socket does not show whether the daemon has exited, because it may belong to systemd.
+        process = Process.open(client.request("GET", "/1.0")["environment"]["server_pid"])
         client.request("PUT", "/internal/shutdown")
         deadline = None if timeout is None else time.monotonic() + timeout
-        while client.socket.exists():
+        while client.socket.exists() and (process is None or process.alive):
             if deadline is not None and time.monotonic() >= deadline:
                 raise ApiError(f"the daemon is still running after {timeout:g} s; see its log")
             time.sleep(0.05)

@@ -91,6 +91,8 @@ class Autostart:
         if self._node.watermark.is_ahead:
             await self._stop_all_without_database()
             return
+        with trio.move_on_after(_START_TIMEOUT):
+            await self.may_start.wait()  # The shutdown request may itself have started the daemon, by its socket.
         view = self._node.store.view()
         groups: dict[int, list[Expanded]] = {}
         starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]

@@ -1,0 +1,113 @@
+"""The daemon under systemd's protocols: socket activation, readiness notification and the journal.
+
+scripts/test-package tests the units with a real systemd.
+"""
+
+import json
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import LXD_NODE, Cluster, UnixConnection, processes_of, scaled_timeout, short_name, within
+from tests.harness.servers import PREFIX
+
+pytestmark = pytest.mark.real_exec
+
+# Executes a command as systemd does. It gets the socket from the test, because `Daemon` passes no descriptors.
+_ACTIVATE = """
+import os, sys
+from lxdnode.drivers.linux.process import Process
+listening = Process.open(int(sys.argv[1])).get_fd(int(sys.argv[2]))
+os.dup2(listening, 3)
+os.set_inheritable(3, True)
+log = os.fstat(2)
+os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS="1", JOURNAL_STREAM=f"{log.st_dev}:{log.st_ino}")
+os.execv(sys.argv[3], sys.argv[3:])
+"""
+
+
+@pytest.fixture
+def servers(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """Two servers that have not been started."""
+    made = Cluster(directory / short_name(tmp_path), 2, PREFIX + "s", "10.97.0")
+    try:
+        made.switch.down()
+        made.switch.up(2)
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture
+def notifications(servers: Cluster) -> Iterator[socket.socket]:
+    """The socket on which the first server, which is socket-activated, reports its state."""
+    member = servers[1]
+    member.directory.mkdir(mode=0o711, parents=True)
+    path = member.directory.with_name("notify")
+    with socket.socket(socket.AF_UNIX) as listening, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        listening.bind(str(member.socket))
+        listening.listen()
+        receiver.bind(str(path))
+        receiver.settimeout(scaled_timeout(60))
+        member.program = [sys.executable, "-c", _ACTIVATE, str(os.getpid()), str(listening.fileno()), str(LXD_NODE)]
+        member.extra = {"NOTIFY_SOCKET": str(path)}
+        yield receiver
+
+
+def _wait_for(notifications: socket.socket, assignment: str) -> None:
+    while assignment not in notifications.recv(4096).decode().splitlines():
+        pass
+
+
+def test_request_sent_before_the_start_is_served(servers: Cluster, notifications: socket.socket) -> None:
+    member = servers[1]
+    inode = member.socket.stat().st_ino
+    connection = UnixConnection(str(member.socket), scaled_timeout(60))
+    try:
+        connection.request("GET", "/1.0")
+        member.start()
+        environment = json.loads(connection.getresponse().read())["metadata"]["environment"]
+    finally:
+        connection.close()
+    assert member.process is not None and environment["server_pid"] == member.process.pid
+    _wait_for(notifications, "STATUS=Running")
+
+    # dnsmasq outlives the daemon, and must hold neither its socket nor its right to report.
+    member.command("init", "--minimal")
+    dnsmasq = int(within(30, "dnsmasq runs", (member.directory / "networks/lxdbr0/dnsmasq.pid").read_text))
+    assert dnsmasq in processes_of(member.directory)
+    assert b"NOTIFY_SOCKET" not in Path(f"/proc/{dnsmasq}/environ").read_bytes()
+    assert b"LISTEN_FDS" not in Path(f"/proc/{dnsmasq}/environ").read_bytes()
+
+    member.command("shutdown", "--timeout", str(scaled_timeout(60)))
+    assert member.process.poll() == 0
+    _wait_for(notifications, "STOPPING=1")
+    assert member.socket.stat().st_ino == inode
+
+
+def test_member_without_quorum_is_ready_and_logs_with_priorities(
+    servers: Cluster, notifications: socket.socket
+) -> None:
+    member, leader = servers[1].start(), servers[2].start().wait_ready()
+    leader.bootstrap()
+    servers.join(member.wait_ready(), through=leader)
+    member.terminate()
+    _wait_for(notifications, "STOPPING=1")
+    leader.kill()
+
+    member.start()
+    _wait_for(notifications, "READY=1")
+    assert member.request("GET", "/internal/ready")[0] == 503
+    assert "<6>received shutdown signal" in member.output()
+    within(60, "a warning is logged", lambda: "<4>cannot record the daemon start" in member.output())
+    member.kill()
+
+
+def test_socket_of_another_state_directory_is_refused(servers: Cluster, notifications: socket.socket) -> None:
+    member = servers[1].start("--dir", str(servers[1].directory.with_name("other")))
+    assert member.process is not None and member.process.wait(scaled_timeout(60)) == 1
+    assert "Cannot use the sockets passed by systemd" in member.output()
