@@ -191,6 +191,7 @@ ADDITIONAL = (
     Extension("metrics_cpu_seconds", "full"),
     Extension("metrics_authentication", "full"),
     Extension("metadata_configuration", "full"),
+    Extension("init_preseed", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -26,12 +26,11 @@ def lxd_node() -> None:
 
     Every command uses one state directory: --dir, else $LXD_DIR, else /var/lib/lxd-node.
 
-    To set up a first server, start `lxd-node daemon`, then run `lxd-node waitready` and `lxd-node init --auto`. To set
-    up a cluster, use `lxd-node init` (interactive) or `lxd-node cluster join`.
+    To set up a server or a cluster member, run `lxd-node init`. The Debian package starts the daemon; without it, start
+    `lxd-node daemon` first.
 
-    Manage containers, images, networks and storage pools with the `lxc` client:
-
-        LXD_DIR=/var/lib/lxd-node lxc launch IMAGE NAME
+    Manage containers, images, networks and storage pools with the `lxc` client. Without the package, or beside LXD,
+    set LXD_DIR to the state directory.
     """
 
 

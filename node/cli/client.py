@@ -1,5 +1,6 @@
 """Synchronous API client for the local daemon's Unix socket, used by the command line."""
 
+import errno
 import json
 import os
 import time
@@ -20,6 +21,16 @@ class ApiError(Exception):
 def state_directory(given: str | None = None) -> Path:
     """Return the state directory: the given path, else $LXD_DIR, else /var/lib/lxd-node."""
     return Path(given or os.environ.get("LXD_DIR") or DEFAULT_DIRECTORY)
+
+
+def _is_denied(error: Exception) -> bool:
+    return f"[Errno {errno.EACCES}]" in str(error)  # httpcore keeps only the text of the OSError.
+
+
+def _advice(error: Exception) -> str:
+    if _is_denied(error):
+        return "Run this as root, or as a member of the socket's group (lxd-node)"
+    return "Is the daemon running? (systemctl start lxd-node, or lxd-node daemon)"
 
 
 class Client:
@@ -68,7 +79,7 @@ class Client:
                     extensions={"timeout": dict.fromkeys(("connect", "read", "write"), self._timeout)},
                 )
         except (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
-            raise ApiError(f"{self.socket}: {error}. Is the daemon running? (lxd-node daemon)") from error
+            raise ApiError(f"{self.socket}: {error}. {_advice(error)}") from error
         return response.status, response.content
 
     def exists(self, path: str) -> bool:
@@ -93,6 +104,8 @@ class Client:
                 self.request("GET", "/internal/ready")
                 return
             except ApiError as error:
+                if _is_denied(error):
+                    raise
                 if deadline is not None and time.monotonic() >= deadline:
                     raise ApiError(f"the daemon is not ready after {timeout:g} s: {error}", error.code) from error
             # Poll, because the socket does not exist until the daemon creates it.

@@ -1,24 +1,20 @@
 """The `lxd-node init` command, which sets up a new server interactively, with defaults, or from a preseed."""
 
-import socket
 import sys
 from dataclasses import dataclass
-from itertools import count
 from typing import Any
 
 import click
 import yaml
 
-from lxdnode.node.cli import preseed
+from lxdnode.node.cli import init_questions, installed_lxd, preseed
 from lxdnode.node.cli.client import ApiError, Client, state_directory
-from lxdnode.node.cli.cluster import confirm_certificate, fetch_certificate
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.init_questions import DEFAULT_PORT, STORAGE_TOOLS
 from lxdnode.node.cli.output import progress
 from lxdnode.node.settings.keys import with_port
 
 _POOL = "default"
-_PORT = 8443
-_BACKENDS = ("btrfs", "ceph", "dir", "lvm", "zfs")
 
 
 @dataclass(frozen=True)
@@ -40,9 +36,10 @@ class _AutoOptions:
     def check(self) -> None:
         """Raise click.UsageError, with LXD's text, if the options contradict each other."""
         backend = self.storage_backend or "dir"
-        if backend not in _BACKENDS:
+        if backend not in STORAGE_TOOLS:
             raise click.UsageError(
-                f"The requested backend '{backend}' isn't supported by lxd-node init: use one of {', '.join(_BACKENDS)}"
+                f"The requested backend '{backend}' isn't supported by lxd-node init: "
+                f"use one of {', '.join(STORAGE_TOOLS)}"
             )
         if backend == "dir" and (self.creates_storage or self.storage_pool):
             raise click.UsageError(
@@ -60,7 +57,7 @@ class _AutoOptions:
     @property
     def address(self) -> str:
         """The value of core.https_address, or "" for none."""
-        return with_port(self.network_address or "", self.network_port or _PORT)
+        return with_port(self.network_address or "", self.network_port or DEFAULT_PORT)
 
     @property
     def pool(self) -> dict[str, Any]:
@@ -80,6 +77,8 @@ class _AutoOptions:
 @click.command()
 @directory_option
 @click.option("--auto", is_flag=True, help="Do not prompt: set up a storage pool, a bridge and the default profile.")
+@click.option("--minimal", is_flag=True, help="Like --auto, without further options.")
+@click.option("--dump", is_flag=True, help="Print the current configuration as a preseed and change nothing.")
 @click.option("--preseed", "from_yaml", is_flag=True, help="Read YAML in LXD's preseed format from standard input.")
 @click.option(
     "--network-address", "--address", metavar="HOST", help="With --auto: address on which to serve the HTTPS API."
@@ -88,12 +87,12 @@ class _AutoOptions:
     "--network-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help=f"With --auto: port of the HTTPS API (default: {_PORT}).",
+    help=f"With --auto: port of the HTTPS API (default: {DEFAULT_PORT}).",
 )
 @click.option(
     "--trust-password", metavar="TEXT", help="With --auto: password that lets clients add their certificates."
 )
-@click.option("--storage-backend", metavar="DRIVER", help=f"With --auto: {', '.join(_BACKENDS)} (default: dir).")
+@click.option("--storage-backend", metavar="DRIVER", help=f"With --auto: {', '.join(STORAGE_TOOLS)} (default: dir).")
 @click.option("--storage-create-device", metavar="DEVICE", help="With --auto: create the pool on this block device.")
 @click.option(
     "--storage-create-loop",
@@ -106,89 +105,67 @@ class _AutoOptions:
     metavar="POOL",
     help="With --auto: existing storage to use, or the name of the pool on a new device or loop file.",
 )
-def init(directory: str | None, auto: bool, from_yaml: bool, **given: Any) -> None:
-    """Set up a new server."""
+def init(directory: str | None, auto: bool, minimal: bool, dump: bool, from_yaml: bool, **given: Any) -> None:
+    """Set up a new server.
+
+    Without options, ask about clustering, storage, networking and remote access. If a step of the setup fails, the
+    earlier ones are rolled back.
+    """
     options = _AutoOptions(**given)
-    if auto and from_yaml:
-        raise click.UsageError("Can't use --auto and --preseed together")
+    flags = {"--dump": dump, "--minimal": minimal, "--auto": auto, "--preseed": from_yaml}
+    modes = [flag for flag, is_given in flags.items() if is_given]
+    if len(modes) > 1:
+        raise click.UsageError(f"Can't use {modes[0]} and {modes[1]} together")
     if not auto and options != _AutoOptions():
         raise click.UsageError("Configuration flags require --auto")
     options.check()
     client = Client(state_directory(directory))
+    if dump:
+        click.echo(yaml.safe_dump(preseed.dump(client), sort_keys=False), nl=False)
+        return
     with progress("waiting for the daemon"):
         client.wait_ready(30)
-    config_preseed = _read() if from_yaml else _defaults(client, options) if auto else _prompt(client)
+    document = _read() if from_yaml else _defaults(client, options) if auto or minimal else init_questions.ask(client)
     with progress("setting up"):
-        preseed.apply(client, config_preseed)
+        preseed.apply(client, document)
+    if hint := installed_lxd.client_hint(client.socket):
+        click.echo(hint, err=True)
 
 
 def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
     """Return a preseed with a pool and a NAT bridge in the default profile, each only if the server has none yet."""
     config = {"core.https_address": options.address, "core.trust_password": options.trust_password}
     devices: dict[str, dict[str, str]] = {}
-    config_preseed: preseed.Preseed = {
+    document: preseed.Preseed = {
         "config": {key: value for key, value in config.items() if value},
         "profiles": [{"name": "default", "devices": devices}],
     }
     if not client.request("GET", "/1.0/storage-pools"):
-        config_preseed["storage_pools"] = [options.pool]
+        document["storage_pools"] = [options.pool]
         devices["root"] = {"type": "disk", "path": "/", "pool": options.pool["name"]}
     elif options.storage_backend:  # The other storage options require this one.
         raise ApiError("Storage has already been configured. Add further pools with: lxc storage create")
     if bridge := _new_bridge(client):
         addresses = {"ipv4.address": "auto", "ipv6.address": "none"}
-        config_preseed["networks"] = [{"name": bridge, "type": "bridge", "config": addresses}]
+        document["networks"] = [{"name": bridge, "type": "bridge", "config": addresses}]
         devices["eth0"] = {"type": "nic", "nictype": "bridged", "parent": bridge, "name": "eth0"}
-    return config_preseed
+    return document
 
 
 def _new_bridge(client: Client) -> str | None:
-    """Return the first free name `lxdbrN`, or None if there is a managed network or the default profile has a NIC."""
+    """Return a name for a new bridge, or None if there is a managed network or the default profile has a NIC."""
     managed = {network["name"]: network["managed"] for network in client.request("GET", "/1.0/networks?recursion=1")}
     devices = client.request("GET", "/1.0/profiles/default")["devices"].values()
     if any(managed.values()) or any(device.get("type") == "nic" for device in devices):
         return None
-    return next(name for name in map("lxdbr{}".format, count()) if name not in managed)
+    return installed_lxd.free_bridge_name(managed)
 
 
 def _read() -> preseed.Preseed:
     try:
-        config_preseed = yaml.safe_load(sys.stdin)
+        document = yaml.safe_load(sys.stdin)
     except yaml.YAMLError as error:
         raise ApiError(f"the preseed is not valid YAML: {error}") from error
-    if not isinstance(config_preseed, dict):
+    if not isinstance(document, dict):
         raise ApiError("the preseed must be a map with config, networks, storage_pools, profiles or cluster")
-    return config_preseed
-
-
-def _prompt(client: Client) -> preseed.Preseed:
-    """Build a preseed interactively, with questions like those of `lxd init`."""
-    if not click.confirm("Would you like to use clustering?", default=False):
-        address = click.prompt("Address for the API over TLS (empty: unix socket only)", default="", show_default=False)
-        password = click.prompt("Trust password", default="", hide_input=True, show_default=False) if address else ""
-        return _defaults(client, _AutoOptions(network_address=address, trust_password=password))
-    name = click.prompt("Name of this member", default=socket.gethostname())
-    address = with_port(click.prompt("Address of this member", type=str))
-    if not click.confirm("Join an existing cluster?", default=False):
-        password = click.prompt("Trust password for joining members", hide_input=True, confirmation_prompt=True)
-        options = _AutoOptions(network_address=address, trust_password=password)
-        return _defaults(client, options) | {"cluster": {"enabled": True, "server_name": name}}
-    return {"cluster": _prompt_join(name, address)}
-
-
-def _prompt_join(name: str, address: str) -> dict[str, Any]:
-    target = with_port(click.prompt("Address of a member of the cluster", type=str))
-    certificate = fetch_certificate(target)
-    confirm_certificate(certificate, None)
-    password = click.prompt("Trust password of the cluster", hide_input=True)
-    click.confirm("All existing data is lost when joining a cluster, continue?", default=False, abort=True)
-    source = click.prompt("Source of the storage pools on this member", default="", show_default=False)
-    return {
-        "enabled": True,
-        "server_name": name,
-        "server_address": address,
-        "cluster_address": target,
-        "cluster_certificate": certificate,
-        "cluster_password": password,
-        "member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": source}],
-    }
+    return document

@@ -1,34 +1,57 @@
-"""Apply an LXD preseed in order: configuration, networks, storage pools, profiles, then clustering."""
+"""Dump, check and apply LXD preseeds. The order is configuration, networks, storage pools, profiles, clustering."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 from lxdnode.node.cli.client import ApiError, Client
 
 Preseed = dict[str, Any]
-_SECTIONS = ("config", "networks", "storage_pools", "profiles", "cluster")
 _COMMON_FIELDS = {"name", "description", "config", "project", "used_by"}
-_FIELDS = {
+_ENTRY_FIELDS = {
     "networks": _COMMON_FIELDS | {"type", "managed", "status", "locations"},
     "storage_pools": _COMMON_FIELDS | {"driver", "status", "locations"},
     "profiles": _COMMON_FIELDS | {"devices"},
+    "projects": _COMMON_FIELDS,
 }
-"""The fields of each section's entries. Read-only ones are ignored, so that the output of `lxc ... show` works."""
+"""The fields of each list section's entries. Read-only ones are ignored, so that the output of `lxc ... show` works."""
+_CLUSTER_FIELDS = {
+    *("enabled", "server_name", "server_address", "member_config"),
+    *("cluster_address", "cluster_certificate", "cluster_certificate_path", "cluster_password", "cluster_token"),
+}
+_MEMBER_CONFIG_FIELDS = {"entity", "name", "key", "value", "description"}
+_DUMPED_FIELDS = ("name", "description", "type", "driver", "config", "devices")
+
+
+def dump(client: Client) -> Preseed:
+    """Return the server's configuration, managed networks, storage pools and profiles as a preseed."""
+    preseed = {"config": _without_hidden(client.request("GET", "/1.0")["config"])}
+    return preseed | {
+        section: [
+            _dump_entry(item)
+            for item in client.request("GET", f"/1.0/{section.replace('_', '-')}?recursion=1")
+            if item.get("managed", True)
+        ]
+        for section in ("networks", "storage_pools", "profiles")
+    }
+
+
+def _dump_entry(item: dict[str, Any]) -> dict[str, Any]:
+    """Convert an API object to a preseed entry, without the keys in which the server records its own state."""
+    config = {key: value for key, value in item["config"].items() if not key.startswith("volatile.")}
+    return {field: item[field] for field in _DUMPED_FIELDS if field in item} | {"config": config}
 
 
 def apply(client: Client, preseed: Preseed) -> None:
     """Apply a preseed to the server, rolling back all earlier steps if one fails.
 
     Raises:
-        ApiError: A step failed, or the preseed has an unsupported section.
+        ApiError: A step failed, or the preseed has unknown or malformed fields. The message lists all such fields.
     """
-    for section, content in preseed.items():
-        if content and section not in _SECTIONS:
-            raise ApiError(f'Cannot apply the preseed: section "{section}" is not supported. Remove it', 400)
-    for section, fields in _FIELDS.items():
-        for item in preseed.get(section) or []:
-            _check_entry(section, item, fields)
+    if problems := list(_problems(preseed)):
+        separator = "\n  " if len(problems) > 1 else " "
+        raise ApiError(separator.join(["Cannot apply the preseed:", *problems]), 400)
     undo: list[Callable[[], object]] = []
     try:
         _apply_config(client, preseed.get("config") or {}, undo)
@@ -45,14 +68,63 @@ def apply(client: Client, preseed: Preseed) -> None:
         raise
 
 
-def _check_entry(section: str, item: object, fields: set[str]) -> None:
+def _problems(preseed: Preseed) -> Iterator[str]:
+    """Yield a description of each unknown, unsupported or malformed part of a preseed."""
+    for section, content in preseed.items():
+        if not content:  # LXD prints empty sections, and later versions have more of them.
+            continue
+        if section in _ENTRY_FIELDS and isinstance(content, list):
+            for item in content:
+                yield from _entry_problems(section, item)
+        elif section in _ENTRY_FIELDS:
+            yield f'section "{section}" must be a list'
+        elif section not in ("config", "cluster"):
+            yield f'section "{section}" is not supported'
+        elif not isinstance(content, dict):
+            yield f'section "{section}" must be a map'
+        elif section == "cluster":
+            yield from _cluster_problems(content)
+
+
+def _entry_problems(section: str, item: object) -> Iterator[str]:
     if not isinstance(item, dict) or not isinstance(item.get("name"), str):
-        raise ApiError(f'Cannot apply the preseed: every entry of "{section}" needs a name', 400)
-    entry = f'Cannot apply the preseed: entry "{item["name"]}" of "{section}"'
-    if unknown := sorted(map(str, item.keys() - fields)):
-        raise ApiError(f'{entry} has the unknown field "{unknown[0]}"', 400)
+        yield f'every entry of section "{section}" needs a name'
+        return
+    entry = f'entry "{item["name"]}" of section "{section}"'
+    yield from _unknown_fields(entry, item, _ENTRY_FIELDS[section])
     if (item.get("project") or "default") != "default":
-        raise ApiError(f'{entry} is in project "{item["project"]}", but only "default" is supported', 400)
+        yield f'{entry} is in project "{item["project"]}", but only "default" is supported'
+    config, devices = item.get("config") or {}, item.get("devices") or {}
+    if not isinstance(devices, dict) or not all(isinstance(device, dict) for device in devices.values()):
+        yield f'{entry} must have a map of maps as "devices"'
+    if not isinstance(config, dict):
+        yield f'{entry} must have a map as "config"'
+    elif section == "projects":
+        # LXD's dumps list the default project, with all features enabled.
+        is_unchanged = all(str(key).startswith("features.") and _text(value) == "true" for key, value in config.items())
+        if item["name"] != "default" or not is_unchanged:
+            yield f'{entry} is not supported: the only project is "default", and it has no settings'
+
+
+def _cluster_problems(section: dict[str, Any]) -> Iterator[str]:
+    yield from _unknown_fields('section "cluster"', section, _CLUSTER_FIELDS)
+    if section.get("cluster_token"):
+        yield '"cluster_token" is not supported: join with cluster_address, cluster_certificate and cluster_password'
+    member_config = section.get("member_config") or []
+    if not isinstance(member_config, list) or not all(isinstance(item, dict) for item in member_config):
+        yield '"member_config" must be a list of maps'
+        return
+    for item in member_config:
+        yield from _unknown_fields('an entry of "member_config"', item, _MEMBER_CONFIG_FIELDS)
+
+
+def _unknown_fields(subject: str, item: dict[str, Any], known: set[str]) -> Iterator[str]:
+    return (f'{subject} has the unknown field "{field}"' for field in item if field not in known)
+
+
+def _without_hidden(config: dict[str, Any]) -> dict[str, Any]:
+    """Drop the trust password if it is `true`, which is how the API shows that one is set."""
+    return {key: value for key, value in config.items() if not (key == "core.trust_password" and value is True)}
 
 
 def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[], object]]) -> None:
@@ -60,13 +132,15 @@ def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[]
         return
     before = client.request("GET", "/1.0")["config"]
     undo.append(lambda: client.request("PUT", "/1.0", {"config": before}))
-    client.request("PATCH", "/1.0", {"config": {key: _text(value) for key, value in config.items()}})
+    client.request("PATCH", "/1.0", {"config": _texts(_without_hidden(config))})
 
 
 def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: list[Callable[[], object]]) -> None:
     """Create a network, pool or profile from a preseed entry, or merge the entry into an existing one."""
     url = f"{collection}/{quote(item['name'], safe='')}"
-    wanted = {**item, "config": {key: _text(value) for key, value in (item.get("config") or {}).items()}}
+    wanted = {**item, "config": _texts(item.get("config"))}
+    if "devices" in item:
+        wanted["devices"] = {name: _texts(device) for name, device in (item["devices"] or {}).items()}
     if not client.exists(url):
         undo.append(lambda: client.request("DELETE", url))
         try:
@@ -82,7 +156,7 @@ def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: l
         "description": item.get("description", before["description"]),
     }
     if "devices" in before:
-        changed["devices"] = before["devices"] | (item.get("devices") or {})
+        changed["devices"] = before["devices"] | wanted.get("devices", {})
     client.request("PUT", url, changed)
 
 
@@ -90,6 +164,11 @@ def _apply_cluster(client: Client, section: dict[str, Any]) -> None:
     """Bootstrap or join a cluster as the preseed specifies. Does nothing if the server is already clustered."""
     if not section.get("enabled") or client.request("GET", "/1.0/cluster")["enabled"]:
         return
+    if path := section.get("cluster_certificate_path"):
+        try:
+            section = section | {"cluster_certificate": Path(path).read_text(errors="replace")}
+        except OSError as error:
+            raise ApiError(f"Cannot read cluster_certificate_path: {error}") from error
     try:
         client.request("PUT", "/1.0/cluster", section)
     except ApiError as error:
@@ -101,3 +180,7 @@ def _text(value: object) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     return "" if value is None else str(value)
+
+
+def _texts(mapping: dict[str, Any] | None) -> dict[str, str]:
+    return {key: _text(value) for key, value in (mapping or {}).items()}

@@ -29,8 +29,8 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
 
 def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
-    responses = ["y", "alpha", first.address, "n", PASSWORD, PASSWORD]
-    out(first, "init", stdin="\n".join(responses) + "\n")
+    answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 7]
+    out(first, "init", stdin="\n".join(answers) + "\n")
     assert json.loads(out(first, "cluster", "list", "--format", "json"))[0]["name"] == "alpha"
     assert first.get("/1.0/networks/lxdbr0")["managed"]
 

@@ -1,11 +1,13 @@
-"""The storage and network options of `lxd-node init --auto`."""
+"""`lxd-node init`: its options, its questions, preseeds and dumps."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from click.testing import CliRunner
 
+from lxdnode.node.cli import installed_lxd
 from lxdnode.node.cli.init import init
 from tests.harness.block import loop_device
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
@@ -97,9 +99,102 @@ def test_failed_pool_creation_rolls_back(fresh: Daemon) -> None:
     assert "/1.0/networks/lxdbr0" not in fresh.get("/1.0/networks")
 
 
+def _answer(server: Daemon, *answers: str) -> str:
+    """Run an interactive init with these answers, and return its output."""
+    result = CliRunner().invoke(init, [f"--dir={server.directory}"], input="\n".join(answers) + "\n")
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
+    storage = ("yes", "fast", "btrfs", "yes", "no", "big", "1")
+    network = ("yes", "eth0", "br7", "10.93.7.1", "10.93.7.1/24", "no", "none")
+    https = ("yes", "all", "18444", PASSWORD, PASSWORD)
+    output = _answer(fresh, "no", *storage, "no", *network, *https, "no", "yes")
+    for complaint in ("Enter a whole number of GiB", 'name "eth0" is already in use', "with its prefix length"):
+        assert complaint in output
+    assert _stored_in(fresh, "fast")[0] == "btrfs"
+    assert (fresh.directory / "disks/fast.img").stat().st_size == 2**30
+    bridge = {"ipv4.address": "10.93.7.1/24", "ipv4.nat": "false", "ipv6.address": "none"}
+    assert fresh.get("/1.0/networks/br7")["config"] == bridge
+    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["parent"] == "br7"
+    config = {"core.https_address": "[::]:18444", "core.trust_password": True, "images.auto_update_interval": "0"}
+    assert fresh.get("/1.0")["config"] == config
+    assert yaml.safe_load(output[output.index("\nconfig:") :])["networks"][0]["config"] == bridge
+
+
+def test_questions_offer_macvlan_on_an_existing_interface(fresh: Daemon) -> None:
+    _answer(fresh, "no", "no", "no", "no", "yes", "missing", "eth0", "no", "yes", "no")
+    nic = {"type": "nic", "nictype": "macvlan", "parent": "eth0", "name": "eth0"}
+    assert fresh.get("/1.0/profiles/default")["devices"] == {"eth0": nic}
+    assert fresh.get("/1.0/storage-pools") == []
+
+
+def test_bridge_name_of_a_stopped_lxd_is_avoided(
+    fresh: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "networks/lxdbr0").mkdir(parents=True)
+    monkeypatch.setattr(installed_lxd, "STATE_DIRECTORIES", (tmp_path,))
+    assert CliRunner().invoke(init, [f"--dir={fresh.directory}", "--minimal"]).exit_code == 0
+    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["parent"] == "lxdbr1"
+
+
+@pytest.mark.extension("init_preseed")
+def test_dump_recreates_the_server(fresh: Daemon) -> None:
+    fresh.command("init", "--minimal")
+    fresh.patch("/1.0", {"config": {"images.auto_update_interval": "9", "core.trust_password": PASSWORD}})
+    fresh.patch("/1.0/profiles/default", {"config": {"limits.cpu": "2"}})
+    urls = ("/1.0/storage-pools/default", "/1.0/networks/lxdbr0", "/1.0/profiles/default")
+    before = [fresh.get(url) for url in urls]
+    dump = fresh.command("init", "--dump").stdout
+    assert yaml.safe_load(dump)["config"] == {"images.auto_update_interval": "9"}
+    _reset(fresh)
+    for _ in ("create", "update"):
+        fresh.command("init", "--preseed", stdin=dump)
+        assert fresh.command("init", "--dump").stdout == dump
+    for url, item in zip(urls, before, strict=True):
+        assert fresh.get(url)["config"].items() >= item["config"].items()
+    assert fresh.get(urls[2])["devices"] == before[2]["devices"]
+
+
+@pytest.mark.extension("init_preseed")
+def test_preseed_printed_by_lxd_is_accepted(fresh: Daemon) -> None:
+    document = b"""
+    config: {core.trust_password: true}
+    networks: []
+    profiles:
+    - {name: default, devices: {eth0: {type: nic, nictype: p2p, mtu: 1400}}}
+    projects:
+    - {name: default, description: Default LXD project, config: {features.images: "true"}}
+    cluster: null
+    """
+    fresh.command("init", "--preseed", stdin=document)
+    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["mtu"] == "1400"
+    assert fresh.get("/1.0")["config"] == {}  # "true" stands for a hidden password.
+
+
+def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
+    document = b"""
+    config: {images.auto_update_interval: 9}
+    netwroks: [{name: br0}]
+    storage_pools: [{name: a, drivr: dir, size: 1}]
+    profiles: [{name: b, config: [x], devices: {eth0: nic}}]
+    cluster: {enable: true, cluster_token: abc, member_config: [{entty: network}]}
+    """
+    failed = fresh.command("init", "--preseed", stdin=document, check=False)
+    assert failed.returncode == 1
+    fields = ("netwroks", "drivr", "size", "devices", "config", "enable", "cluster_token", "entty")
+    for field, line in zip(fields, failed.stderr.decode().splitlines()[1:], strict=True):
+        assert f'"{field}"' in line
+    assert fresh.get("/1.0")["config"] == {}
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [
+        ("--minimal --storage-backend=dir", "Configuration flags require --auto"),
+        ("--minimal --auto", "Can't use --minimal and --auto together"),
+        ("--dump --preseed", "Can't use --dump and --preseed together"),
         ("--storage-backend=dir", "Configuration flags require --auto"),
         ("--preseed --network-address=::", "Configuration flags require --auto"),
         ("--auto --storage-backend=tape", "The requested backend 'tape' isn't supported"),

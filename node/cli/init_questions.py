@@ -1,0 +1,225 @@
+"""The questions of an interactive `lxd-node init`, in the order of `lxd init`. The answers form a preseed."""
+
+import ipaddress
+import os
+import shutil
+import socket
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+import click
+import yaml
+
+from lxdnode.node.cli import installed_lxd
+from lxdnode.node.cli.client import Client
+from lxdnode.node.cli.cluster import confirm_certificate, fetch_certificate
+from lxdnode.node.cli.preseed import Preseed
+from lxdnode.node.settings.keys import with_port
+
+DEFAULT_PORT = 8443
+STORAGE_TOOLS = {"btrfs": "mkfs.btrfs", "ceph": "rbd", "dir": "", "lvm": "lvcreate", "zfs": "zpool"}
+"""The storage drivers, each with a command that shows whether its tools are installed."""
+_PREFERRED_DRIVERS = ("zfs", "btrfs", "dir")
+_MIN_LOOP_GIB, _MAX_LOOP_GIB = 5, 30
+"""Bounds of the suggested loop file size, which is a fifth of the free space."""
+
+_Config = dict[str, str]
+
+
+def ask(client: Client) -> Preseed:
+    """Ask how to set up the server, and return the answers as a preseed.
+
+    Raises:
+        click.Abort: The user declined to join a cluster, or the input ended.
+    """
+    config: _Config = {}
+    preseed: Preseed = {"config": config}
+    is_member = client.request("GET", "/1.0/cluster")["enabled"]
+    if not is_member and click.confirm("Would you like to use clustering?", default=False):
+        preseed["cluster"] = _ask_cluster(config)
+    if "cluster_address" not in preseed.get("cluster", {}):  # A joining server gets everything else from its cluster.
+        devices = _ask_storage(client, preseed)
+        config |= _ask_maas()
+        devices |= _ask_network(client, preseed)
+        preseed["profiles"] = [{"name": "default", "devices": devices}]
+        if not is_member and "cluster" not in preseed:
+            config |= _ask_https()
+        if not click.confirm("Would you like stale cached images to be updated automatically?", default=True):
+            config["images.auto_update_interval"] = "0"
+    if click.confirm("Would you like a YAML preseed to be printed?", default=False):
+        click.echo(yaml.safe_dump(preseed, sort_keys=False))
+    return preseed
+
+
+def _ask_cluster(config: _Config) -> dict[str, Any]:
+    """Return the preseed's cluster section. The settings of a cluster's first member are added to `config`."""
+    address = click.prompt(
+        "What IP address or DNS name should be used to reach this server?",
+        default=_outgoing_address(),
+        value_proc=_member_address,
+    )
+    is_joining = click.confirm("Are you joining an existing cluster?", default=False)
+    name = click.prompt("What name should identify this server in the cluster?", default=socket.gethostname())
+    section = {"enabled": True, "server_name": name}
+    if is_joining:
+        return section | {"server_address": address} | _ask_join()
+    config["core.https_address"] = address
+    if click.confirm("Set up password authentication, which new members need in order to join?", default=True):
+        config["core.trust_password"] = click.prompt("Trust password", hide_input=True, confirmation_prompt=True)
+    return section
+
+
+def _ask_join() -> dict[str, Any]:
+    target = with_port(click.prompt("IP address or DNS name of an existing cluster member (may include a port)"))
+    certificate = fetch_certificate(target)
+    confirm_certificate(certificate, None)
+    password = click.prompt("Cluster trust password", hide_input=True)
+    click.confirm("All existing data is lost when joining a cluster, continue?", default=False, abort=True)
+    source = _ask_optional("Source of the storage pools on this member (empty for a new directory or loop file)")
+    return {
+        "cluster_address": target,
+        "cluster_certificate": certificate,
+        "cluster_password": password,
+        "member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": source}],
+    }
+
+
+def _outgoing_address() -> str | None:
+    """Return the host's IPv4 address on its default route, or None if it has no such route."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        # Connecting a UDP socket selects a route and sends nothing.
+        return None if probe.connect_ex(("198.51.100.1", 9)) else str(probe.getsockname()[0])
+
+
+def _member_address(value: str) -> str:
+    address = with_port(value)
+    if address.rpartition(":")[0] in ("", "0.0.0.0", "[::]"):
+        raise click.BadParameter("Other members cannot connect to a wildcard address")
+    return address
+
+
+def _ask_storage(client: Client, preseed: Preseed) -> dict[str, _Config]:
+    """Add a storage pool to the preseed if the user wants one, and return the devices for the default profile."""
+    existing = [pool["name"] for pool in client.request("GET", "/1.0/storage-pools?recursion=1")]
+    if not click.confirm("Do you want to configure a new storage pool?", default=not existing):
+        return {}
+    name = click.prompt("Name of the new storage pool", default="default", value_proc=_unused_name(existing))
+    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # The daemon's PATH has these; a user's may not.
+    drivers = [driver for driver, tool in STORAGE_TOOLS.items() if not tool or shutil.which(tool, path=path)]
+    default = next(driver for driver in _PREFERRED_DRIVERS if driver in drivers)
+    driver = click.prompt("Name of the storage backend to use", type=click.Choice(drivers), default=default)
+    config = {} if driver == "dir" else _ask_ceph() if driver == "ceph" else _ask_pool_source(driver, client)
+    preseed["storage_pools"] = [{"name": name, "driver": driver, "config": config}]
+    return {"root": {"type": "disk", "path": "/", "pool": name}}
+
+
+def _ask_pool_source(driver: str, client: Client) -> _Config:
+    if not click.confirm(f"Create a new {driver} pool?", default=True):
+        kind = {"btrfs": "btrfs directory", "lvm": "volume group", "zfs": "ZFS pool or dataset"}[driver]
+        return {"source": click.prompt(f"Name of the existing {kind}")}
+    if click.confirm("Would you like to use an existing empty block device (a disk or partition)?", default=False):
+        return {"source": click.prompt("Path to the existing block device", value_proc=_block_device)}
+    free_gib = shutil.disk_usage(client.socket.parent).free >> 30
+    default = min(max(free_gib // 5, _MIN_LOOP_GIB), _MAX_LOOP_GIB)
+    return {"size": click.prompt("Size in GiB of the new loop device", default=f"{default}GiB", value_proc=_loop_size)}
+
+
+def _ask_ceph() -> _Config:
+    is_new = click.confirm("Create a new OSD pool?", default=True)
+    config = {"ceph.cluster_name": click.prompt("Name of the existing Ceph cluster", default="ceph")}
+    if not is_new:
+        return config | {"source": click.prompt("Name of the existing OSD pool")}
+    config["ceph.osd.pool_name"] = click.prompt("Name of the OSD pool", default="lxd-node")
+    config["ceph.osd.pg_num"] = str(click.prompt("Number of placement groups", type=click.IntRange(min=1), default=32))
+    return config
+
+
+def _block_device(path: str) -> str:
+    if not Path(path).is_block_device():
+        raise click.BadParameter(f'"{path}" is not a block device')
+    return str(Path(path).absolute())
+
+
+def _loop_size(value: str) -> str:
+    number = value.removesuffix("GiB").strip()
+    if not number.isdecimal() or int(number) < 1:
+        raise click.BadParameter("Enter a whole number of GiB, at least 1")
+    return f"{number}GiB"
+
+
+def _ask_maas() -> _Config:
+    if not click.confirm("Would you like to connect to a MAAS server?", default=False):
+        return {}
+    return {
+        "maas.machine": click.prompt("What is the name of this host in MAAS?", default=socket.gethostname()),
+        "maas.api.url": click.prompt("URL of your MAAS server (such as http://192.0.2.1:5240/MAAS)"),
+        "maas.api.key": click.prompt("API key for your MAAS server"),
+    }
+
+
+def _ask_network(client: Client, preseed: Preseed) -> dict[str, _Config]:
+    """Add a bridge to the preseed if the user wants one, and return the devices for the default profile."""
+    networks = {network["name"]: network for network in client.request("GET", "/1.0/networks?recursion=1")}
+    has_bridge = any(network["managed"] for network in networks.values())
+    if click.confirm("Would you like to create a new local network bridge?", default=not has_bridge):
+        parent = click.prompt(
+            "What should the new bridge be called?",
+            default=installed_lxd.free_bridge_name(networks),
+            value_proc=_unused_name(networks, installed_lxd.has_network),
+        )
+        has_ipv6 = Path("/proc/sys/net/ipv6").exists()
+        config = _ask_subnet(4, "auto") | _ask_subnet(6, "auto" if has_ipv6 else "none")
+        preseed["networks"] = [{"name": parent, "type": "bridge", "config": config}]
+        nictype = "bridged"
+    elif click.confirm("Would you like to use an existing bridge or host interface?", default=False):
+        choices = click.Choice([name for name, network in networks.items() if network["type"] != "loopback"])
+        parent = click.prompt("Name of the existing bridge or host interface", type=choices)
+        nictype = "bridged" if networks[parent]["type"] == "bridge" else "macvlan"
+    else:
+        return {}
+    return {"eth0": {"type": "nic", "nictype": nictype, "parent": parent, "name": "eth0"}}
+
+
+def _ask_subnet(version: int, default: str) -> _Config:
+    def validate(value: str) -> str:
+        try:
+            if value in ("auto", "none") or ("/" in value and ipaddress.ip_interface(value).version == version):
+                return value
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        raise click.BadParameter(f"Enter the bridge's IPv{version} address with its prefix length")
+
+    question = f'What IPv{version} address should be used? (CIDR notation, "auto" or "none")'
+    address = click.prompt(question, default=default, value_proc=validate)
+    config = {f"ipv{version}.address": address}
+    if address not in ("auto", "none"):  # An automatic subnet has NAT.
+        has_nat = click.confirm(f"Would you like to NAT IPv{version} traffic on your bridge?", default=True)
+        config[f"ipv{version}.nat"] = str(has_nat).lower()
+    return config
+
+
+def _ask_https() -> _Config:
+    if not click.confirm("Would you like the server to be available over the network?", default=False):
+        return {}
+    host = click.prompt("Address to bind to (not including port)", default="all")
+    port = click.prompt("Port to bind to", type=click.IntRange(1, 65535), default=DEFAULT_PORT)
+    config = {"core.https_address": with_port("::" if host == "all" else host, port)}
+    if password := _ask_optional("Trust password for new clients (empty for none)", is_secret=True):
+        config["core.trust_password"] = password
+    return config
+
+
+def _ask_optional(question: str, is_secret: bool = False) -> str:
+    return str(
+        click.prompt(question, default="", show_default=False, hide_input=is_secret, confirmation_prompt=is_secret)
+    )
+
+
+def _unused_name(used: Collection[str], is_reserved: Callable[[str], bool] = lambda _: False) -> Callable[[str], str]:
+    def validate(name: str) -> str:
+        if name in used or is_reserved(name):
+            raise click.BadParameter(f'The name "{name}" is already in use on this host')
+        return name
+
+    return validate
