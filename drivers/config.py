@@ -365,7 +365,11 @@ class Table:
     def validate(self, config: Mapping[str, str]) -> None:
         """Validate all keys of a configuration, in sorted order so that the first error is deterministic."""
         for name in sorted(config):
-            self.check(name, config[name])
+            try:
+                self.check(name, config[name])
+            except InvalidKey as error:
+                # LXD's messages for bad values do not say which key has the value.
+                raise InvalidKey(str(error) if name in str(error) else f'{error} (key "{name}")') from None
 
     def member_keys(self, config: Mapping[str, str]) -> dict[str, str]:
         """Return the member-specific keys of a configuration."""

@@ -1,6 +1,7 @@
 """Table-driven API error cases: a request with its expected status code and message."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,6 +20,7 @@ class ErrorCase:
     """A request and its expected error. `code` is an HTTP status or `OPERATION`.
 
     In `message`, `...` matches any text. `@NAME` in the path, body and message is substituted by `check`.
+    The message leaves out the `(key "NAME")` that follows an invalid value.
     """
 
     method: str
@@ -46,6 +48,9 @@ class ErrorCase:
         else:
             assert (envelope["type"], envelope["error_code"]) == ("error", status), envelope
             output = envelope["error"]
+        if named := re.fullmatch(r'(.*) \(key (".+")\)', output, re.DOTALL):
+            output = named[1]
+            assert named[2] in str(body), f"The request has no key {named[2]}"
         beginning, dots, end = arguments.partition("...")
         matches = output.startswith(beginning) and output.endswith(end) if dots else output == arguments
         assert matches and status == self.code, f"{status} {output}"

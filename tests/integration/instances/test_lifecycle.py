@@ -198,7 +198,7 @@ def test_limits_apply_live_and_invalid_limit_changes_nothing(server: Daemon, nam
     change(server, name, "start")
     server.patch(f"/1.0/containers/{name}", {"config": {"limits.processes": "50", "limits.memory": "96MiB"}})
     assert limits_of(server, name)["pids.max"] == "50"
-    with pytest.raises(ApiError, match="^Invalid value: lots$"):
+    with pytest.raises(ApiError, match="^Invalid value: lots .*limits.memory"):
         server.patch(f"/1.0/containers/{name}", {"config": {"limits.memory": "lots"}})
     is_v1 = detect().version("memory") == 1
     if is_v1:  # It refuses a limit below the usage; v2 accepts that and kills processes.

@@ -157,3 +157,8 @@ def test_device_names_follow_lxd_rules(name: str, message: str) -> None:
         validate_devices({good: {"type": "none"}})
     with pytest.raises(ValueError, match=f'^Device validation failed for "{name}": Name {message}'):
         validate_devices({name: {"type": "none"}})
+
+
+def test_invalid_value_names_its_key() -> None:
+    with pytest.raises(ValueError, match=r'^Invalid value: lots \(key "limits.memory"\)$'):
+        validate_config({"limits.cpu": "1", "limits.memory": "lots"})
