@@ -50,9 +50,10 @@ async def run(options: argparse.Namespace) -> None:
     results.add("scrape", summarize(durations, sum(durations)) | {"daemon_cpu_ms_per_op": cpu_per_scrape})
     results.add("containers_in_scrape", sum(line.startswith(b"lxd_procs_total") for line in lines))
     results.add("samples", sum(not line.startswith(b"#") for line in lines))
-    server.run("lxc", "stop", "--force", "--all")  # Killing them would leave their cgroups behind.
-    server.stop()
     results.save(options.out, options.dir)
+    for number in range(options.containers):  # Killing them would leave their cgroups behind.
+        await change_state(client, f"c{number}", "stop", force=True)
+    server.stop()
 
 
 def main() -> None:
