@@ -37,7 +37,7 @@ async def _console_type(_request: ApiRequest) -> Context:
 
 @dataclass(frozen=True)
 class RequestEvent:
-    """The event of a successful request. `source` is a template for the variables of the route's path."""
+    """Lifecycle event of a successful request. `source` is a URL template, filled from the route's path variables."""
 
     action: str
     source: str

@@ -321,7 +321,7 @@ def _followers(parts: Services) -> tuple[RaftTask, ...]:
         parts.warnings.run,
         parts.endpoints.rotate_shared_key,
         ReconcileLoop(parts.endpoints.reconcilers()).run,
-        node.retry_queue.run,
+        node.deletion_retries.run,
     )
 
 

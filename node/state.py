@@ -17,7 +17,7 @@ from lxdnode.node.members.peers import Peers
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.applied_index import WatermarkWriter
-from lxdnode.node.store.retry_queue import RetryQueue
+from lxdnode.node.store.deletion_retries import DeletionRetries
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair
@@ -41,7 +41,7 @@ class Locks:
     async def hold(self, id: str, action: str) -> AsyncIterator[None]:
         """Hold an object's lock for the duration of the block.
 
-        `action` names the action (e.g. `start`) for `holder`.
+        `action`, such as `start`, is what `Locks.holder` returns while the lock is held.
         """
         lock = self._locks.setdefault(id, trio.Lock())
         try:
@@ -103,7 +103,7 @@ class Node:
     server_keypair: KeyPair
     operations: Operations
     locks: Locks = field(default_factory=Locks)
-    retry_queue: RetryQueue = field(default_factory=RetryQueue)
+    deletion_retries: DeletionRetries = field(default_factory=DeletionRetries)
     ready: trio.Event = field(default_factory=trio.Event)
     shutdown: trio.Event = field(default_factory=trio.Event)
 
@@ -186,7 +186,7 @@ class Node:
             for func in funcs:
                 await self.store.transact(func, requestor=requestor, request=request)
 
-        await self.retry_queue.run_or_enqueue(commit, f"member:{self.member}")
+        await self.deletion_retries.run_or_enqueue(commit, f"member:{self.member}")
 
     async def wait_until_ready(self) -> None:
         """Wait until startup has progressed far enough for containers to be created and changed.

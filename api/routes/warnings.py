@@ -57,7 +57,7 @@ async def update_warning(request: ApiRequest) -> Response:
 
 @blueprint.api_route("DELETE", "/1.0/warnings/<uuid>", extension="warnings")
 async def delete_warning(request: ApiRequest) -> Response:
-    """Delete a warning. It returns when its problem recurs or its member's daemon restarts."""
+    """Delete a warning. It reappears when its problem recurs or its member's daemon restarts."""
     await request.services.warnings.delete(await _local_id(request))
     return empty()
 

@@ -11,6 +11,7 @@ import click
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show, show_dropped
+from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.settings.keys import with_port
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
@@ -64,7 +65,8 @@ def status(directory: str | None, style: str) -> None:
     if style == "table":
         store = response["store"]
         leader, level = response["leader"] or "(none)", store["level"]
-        click.echo(f"leader {leader}, term {store['term']}, index {store['applied']}, schema version {level}")
+        role = "standalone server" if leader == STANDALONE else f"leader {leader}"
+        click.echo(f"{role}, term {store['term']}, index {store['applied']}, schema version {level}")
     show(response["members"], _STATUS, style)
     for line in _problems(response) if style == "table" else ():
         click.echo(escape_unprintable(line))

@@ -155,7 +155,7 @@ class Recovery:
                 "The cluster made progress while this server's database was being read: nothing to recover here"
             )
         renewed = await self._adopt(session, contents, sorted(member.name for member, _ in survivors))
-        self._resources.containers.give_up(view)
+        self._resources.containers.schedule_maas_cleanup(view)
         return renewed
 
     async def _probe_members(self, others: Iterable[int]) -> dict[int, RaftPosition | None]:

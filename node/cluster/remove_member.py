@@ -165,7 +165,7 @@ class MemberRemovals:
             )
             await delete_member_records(node, self._resources, departing.number)
         else:
-            self._resources.containers.give_up(before)
+            self._resources.containers.schedule_maas_cleanup(before)
 
     async def _roll_back(self, number: int, requestor: str) -> None:
         """Roll back a failed removal. A member left in the leaving phase would never vote again."""
@@ -287,7 +287,7 @@ async def delete_member_records(node: Node, resources: ResourceManagers, number:
             )
     except NodeError as error:
         logger.error("failed to delete the records of a removed member", member=member.name, error=str(error))
-    resources.containers.give_up(before)
+    resources.containers.schedule_maas_cleanup(before)
 
 
 def _container_deletions(view: View, number: int) -> Iterator[TxFunction]:

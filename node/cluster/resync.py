@@ -49,8 +49,8 @@ _DISPUTED = "the members contradict each other: disconnect any server that was r
 class SavedMembership(msgspec.Struct, frozen=True):
     """Local state file with this server's cluster identity and the list of all members, including itself.
 
-    The first release omits the server itself, and therefore rewrites the file after a downgrade. That matters because
-    the old file would say that the members present their own keys.
+    The first release omits the server itself, so after a downgrade it sees a difference and rewrites the file. It must,
+    because the file lists each member's own TLS key, whereas members of that release present the cluster's key.
     """
 
     identity: Identity

@@ -257,8 +257,8 @@ def supersede(tx: Tx, old: str, new: str, auto_update: bool) -> None:
     """Delete an image in favour of a newer one, which takes over its aliases and last-used time.
 
     Raises:
-        NodeError: `auto_update` has changed, or the new image's update source is a different server, which would then
-            control the aliases.
+        NodeError: The old image's auto-update setting no longer equals `auto_update`, or the new image's update source
+            is a different server, which would then control the aliases.
     """
     check_auto_update_unchanged(tx, old, auto_update)
     if (source := find(tx, old)[1].update_source) is not None and aliases(tx, old):

@@ -132,8 +132,8 @@ class ContainerManager:
                 if view.get(CONTAINERS, id) is None:
                     self._node.local_state.delete(kind, id, durably=True)
 
-    def give_up(self, before: View) -> None:
-        """Schedule the removal of the MAAS devices of other members' deleted containers.
+    def schedule_maas_cleanup(self, before: View) -> None:
+        """Schedule the removal of the MAAS devices of removed members' containers, which their members cannot do.
 
         Args:
             before: An earlier view of the database, in which the containers still existed.

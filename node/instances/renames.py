@@ -49,7 +49,7 @@ class Renames:
         except Exception:
             self._in_progress.discard(instance.id)
             with suppress(Unavailable):
-                await self._node.retry_queue.run_or_enqueue(self._release, instance.id)
+                await self._node.deletion_retries.run_or_enqueue(self._release, instance.id)
             raise
         finally:
             self._in_progress.discard(instance.id)
@@ -74,7 +74,7 @@ class Renames:
         if self._node.ready.is_set() and self._runner.live(id) is None and self._root_volumes.has_pending_rename(id):
             await self._root_volumes.recover_rename(id)
             with suppress(Unavailable):
-                await self._node.retry_queue.run_or_enqueue(self._release, id)
+                await self._node.deletion_retries.run_or_enqueue(self._release, id)
 
     async def recover(self) -> None:
         """Release name reservations left by a previous daemon process, once their volumes have been recovered."""
@@ -82,7 +82,7 @@ class Renames:
             *self._node.local_state.names(VOLUMES)
         }:
             with log_recovery_errors(container=id):
-                await self._node.retry_queue.run_or_enqueue(self._release, id)
+                await self._node.deletion_retries.run_or_enqueue(self._release, id)
 
     async def _release(self, id: str) -> None:
         """Release a container's name reservation, unless a move, a later rename or a volume still needs it."""

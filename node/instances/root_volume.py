@@ -19,7 +19,7 @@ from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import intents, name_reservations, source
-from lxdnode.node.instances.backups.files import remove as remove_backups
+from lxdnode.node.instances.backups.paths import remove as remove_backups
 from lxdnode.node.instances.intents import VOLUMES, SnapshotIntent, VolumeIntent
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.runner import Runner

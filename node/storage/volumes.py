@@ -103,7 +103,7 @@ class Volumes:
         async with self._node.locks.hold(id, "create"), Rollback() as undo:
             undo.add(
                 f"delete the record of volume {volume.name}",
-                self._node.retry_queue.run_or_enqueue,
+                self._node.deletion_retries.run_or_enqueue,
                 self._delete_snapshots_and_record,
                 pool_id,
                 id,
@@ -170,7 +170,7 @@ class Volumes:
         except Exception:
             if id in name_reservations.volumes_with_reservations(self._node.store.view()):
                 with suppress(Unavailable):
-                    await self._node.retry_queue.run_or_enqueue(self._release, id)
+                    await self._node.deletion_retries.run_or_enqueue(self._release, id)
             raise
 
     async def _rename(self, pool: str, id: str, name: str, requestor: str) -> None:
@@ -287,7 +287,7 @@ class Volumes:
                     await self._recover_rename(id)
         for id in name_reservations.volumes_with_reservations(self._node.store.view()):
             with log_recovery_errors(volume=id):
-                await self._node.retry_queue.run_or_enqueue(self._release, id)
+                await self._node.deletion_retries.run_or_enqueue(self._release, id)
         for id in self._node.local_state.names(_CHANGES):
             async with self._node.locks.hold(id, "change"):
                 with log_recovery_errors(volume=id):

@@ -320,8 +320,8 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
     profiles = _using_profiles(view, pool, volume)
     if profiles and len(ids_by_member(view, view.get_by_name(POOLS, pool)[0], volume.name)) > 1:
         raise Invalid(
-            f'Other members have a volume "{volume.name}" too, which their containers would lose. '
-            f"Detach it from these profiles first: {', '.join(profiles)}"
+            f'Cannot rename or move volume "{volume.name}": profiles also attach the volumes of that name on other '
+            f"members. Detach it from these profiles first: {', '.join(profiles)}"
         )
 
 

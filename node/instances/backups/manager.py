@@ -16,7 +16,7 @@ from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import signing
-from lxdnode.node.instances.backups.files import backup_path
+from lxdnode.node.instances.backups.paths import backup_path
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import Backup, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.runner import Runner

@@ -27,7 +27,7 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import name_reservations
-from lxdnode.node.instances.backups.files import remove as remove_backups
+from lxdnode.node.instances.backups.paths import remove as remove_backups
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused, check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db

@@ -24,7 +24,7 @@ from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, POOLS, PREFIX, VOLUMES, Pool, Volume
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.applied_index import WatermarkWriter
-from lxdnode.node.store.retry_queue import RetryQueue
+from lxdnode.node.store.deletion_retries import DeletionRetries
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from tests.harness.raft.cluster import Cluster, within
@@ -83,7 +83,7 @@ class SharedPoolCluster:
             store=Store(log, number), log=log, member=number, local_state=LocalState(directory / "notes")
         )
         node.watermark = WatermarkWriter(directory, node.store)
-        node.locks, node.retry_queue, node.wait_until_ready = Locks(), RetryQueue(), trio.lowlevel.checkpoint
+        node.locks, node.deletion_retries, node.wait_until_ready = Locks(), DeletionRetries(), trio.lowlevel.checkpoint
         pools: Any = SimpleNamespace(driver=lambda name: driver, mount_lock=lambda name: nullcontext())
         return Volumes(node, pools)
 

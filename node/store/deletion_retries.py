@@ -17,7 +17,7 @@ _RETRY_INTERVAL = 0.5
 """Seconds between attempts. Without quorum, a transaction fails immediately."""
 
 
-class RetryQueue:
+class DeletionRetries:
     """In-memory queue of cleanup work that is retried until the cluster has quorum."""
 
     def __init__(self) -> None:
