@@ -104,7 +104,8 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
 async def create_container(request: ApiRequest) -> Response:
     """Create a container on the member `target`, or by default on the member with the fewest containers.
 
-    By default, a copy is created on the member that has its source.
+    By default, a copy is created on the member that has its source, and a container with custom volumes on a member
+    that has them.
     """
     if request.headers.get("content-type", "") == BACKUP:
         return await _import(request)

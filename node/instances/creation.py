@@ -7,7 +7,7 @@ It does not create the container or forward the request.
 import secrets
 import uuid
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import replace
 from typing import Protocol, TypedDict
 
@@ -18,7 +18,7 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import IMAGES, Remote
 from lxdnode.node.instances import db, instance_types, validation, volatile
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Expanded, expand, overlay
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.source import (
     ContainerSource,
@@ -31,7 +31,11 @@ from lxdnode.node.instances.source import (
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.profiles.records import KIND as PROFILE
+from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
 
 _NO_IMAGE = "Must specify one of alias, fingerprint or properties for init from image"
@@ -100,7 +104,8 @@ class CreateRequest(Protocol):
 def member_for(view: View, node: Node, request: CreateRequest, target: str, forwarded: bool) -> int:
     """Return the ID of the member that should create the container.
 
-    A copy is created on its source's member unless `target` is given.
+    Unless `target` is given, a copy is created on its source's member, and any other container preferably on a member
+    that has its custom volumes.
 
     Raises:
         NodeError: The container cannot be created on any member.
@@ -109,15 +114,25 @@ def member_for(view: View, node: Node, request: CreateRequest, target: str, forw
     validation.check_any_pool_exists(view)
     if request.source.type == "copy" and not target and not forwarded:
         return _source_member(view, request.source)
-    return choose_member(view, node, target, forwarded)
+    return choose_member(view, node, target, forwarded, preferred=_members_with_volumes(view, request))
 
 
-def choose_member(view: View, node: Node, target: str, forwarded: bool) -> int:
+def _members_with_volumes(view: View, request: CreateRequest) -> set[int]:
+    """Return the IDs of the members that have all custom volumes of a new container, or none if it uses no volume."""
+    names = [DEFAULT_PROFILE] if request.profiles is None else request.profiles
+    profiles = [view.get_by_name(PROFILES, name)[1] for name in names if view.find(PROFILE, name) is not None]
+    _config, devices = overlay(profiles, {}, request.devices)
+    disks = [one for one in devices.values() if one.get("type") == "disk" and one.get("pool") and one.get("source")]
+    holders = [set(volumes_db.ids_for_disk(view, disk)) for disk in disks]
+    return set.intersection(*holders) if holders else set()
+
+
+def choose_member(view: View, node: Node, target: str, forwarded: bool, preferred: Set[int] = frozenset()) -> int:
     """Return the ID of the member on which to place a new container.
 
     This is `target` if given, or this member if the request was forwarded to it. Otherwise it is the member with the
     fewest containers and snapshots, including pending ones. Currently reachable members are preferred over those that
-    merely count as online.
+    merely count as online, and among them those in `preferred`.
 
     Raises:
         NodeError: The target member does not exist.
@@ -128,6 +143,7 @@ def choose_member(view: View, node: Node, target: str, forwarded: bool) -> int:
         return node.member
     online = {member.number for member in node.members.online()} or {node.member}
     candidates = online & node.members.reachable() or online
+    candidates = candidates & preferred or candidates
     if len(candidates) == 1:
         return min(candidates)
     counts = Counter(container.member for _, container in view.all(CONTAINERS))

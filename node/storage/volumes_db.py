@@ -75,11 +75,15 @@ def ids_by_member(view: View, pool_id: str, name: str, kind: VolumeKind = "custo
     return {volume.member: id for id, volume in matches if (volume.kind, volume.name) == (kind, name)}
 
 
+def ids_for_disk(view: View, disk: Mapping[str, str]) -> dict[int, str]:
+    """Return the IDs of the custom volumes that a disk device refers to, by member ID."""
+    pool_id = view.find(KIND, disk["pool"])
+    return {} if pool_id is None else ids_by_member(view, pool_id, disk["source"].removeprefix("custom/"))
+
+
 def find(view: View, disk: Mapping[str, str], member: int) -> str | None:
     """Return the ID of the custom volume that a disk device refers to on a member, or None."""
-    pool_id = view.find(KIND, disk["pool"])
-    name = disk["source"].removeprefix("custom/")
-    return None if pool_id is None else ids_by_member(view, pool_id, name).get(member)
+    return ids_for_disk(view, disk).get(member)
 
 
 def locate(view: View, id: str) -> tuple[str, Volume]:

@@ -118,6 +118,23 @@ def test_default_placement_picks_least_loaded_member(cluster: Cluster, names: li
         cluster[1].post("/1.0/containers?target=m9", {"name": "x", "source": {"type": "none"}})
 
 
+def test_default_placement_follows_custom_volumes(cluster: Cluster, names: list[str]) -> None:
+    devices = {"data": {"type": "disk", "pool": "default", "source": "placed", "path": "/data"}}
+    cluster[1].post("/1.0/storage-pools/default/volumes?target=m2", {"name": "placed", "type": "custom"})
+    cluster[1].post("/1.0/profiles", {"name": "placed", "devices": devices})
+    settings: list[dict[str, object]] = [
+        {"devices": devices},
+        {"devices": devices},
+        {"profiles": ["default", "placed"]},
+    ]
+    for name, setting in zip(names, settings, strict=True):
+        cluster[1].post("/1.0/containers", {"name": name, "source": {"type": "none"}, **setting})
+    assert [cluster[3].get(f"/1.0/containers/{name}")["location"] for name in names] == ["m2"] * 3
+    cluster[1].lxc("delete", *names)
+    cluster[1].delete("/1.0/profiles/placed")
+    cluster[1].delete("/1.0/storage-pools/default/volumes/custom/placed?target=m2")
+
+
 def test_placement_avoids_member_that_just_crashed(cluster: Cluster, names: list[str]) -> None:
     for number in (1, 2):
         cluster[1].lxc("init", "bb", names[number - 1], "--target", f"m{number}")
