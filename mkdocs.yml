@@ -7,6 +7,10 @@ use_directory_urls: false
 theme:
   name: readthedocs
   highlightjs: false  # It would be loaded from another site.
+extra_css: [manual.css]
+markdown_extensions:
+  - pymdownx.superfences  # Code blocks in lists, indented by four spaces.
+  - pymdownx.highlight: {use_pygments: false}
 hooks: [scripts/mkdocs_hooks.py]
 validation:
   omitted_files: warn

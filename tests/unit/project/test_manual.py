@@ -1,6 +1,7 @@
 """The manual builds, and its generated reference matches the code."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -29,6 +30,8 @@ def test_site_builds_with_search_index_and_without_broken_links(tmp_path: Path) 
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     build = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert build.returncode == 0, build.stderr
+    unrendered = [page.name for page in tmp_path.rglob("*.html") if re.search(r"```|<code>\w+\n ", page.read_text())]
+    assert unrendered == [], "indent a code block in a list by four spaces"
     sections = json.loads((tmp_path / "search/search_index.json").read_text())["docs"]
     matches = {one["location"] for one in sections if "cluster.offline_threshold" in one["text"]}
     assert "reference/configuration.html#server" in matches
