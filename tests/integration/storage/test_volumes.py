@@ -126,7 +126,7 @@ def test_devices_follow_renamed_volume(cluster: Cluster, prefix: str) -> None:
     assert [first.get(url)["devices"]["data"]["source"] for url in users] == [f"{prefix}new"] * 2
 
     first.post(f"{volumes}?target=m2", {"name": "new"})
-    with pytest.raises(ApiError, match=r"Other members .* profiles first: user"):
+    with pytest.raises(ApiError, match=r"on other members. Detach it from these profiles first: user"):
         first.post(f"{volumes}/new?target=m2", {"name": "newer"})
     for url in (*users, f"{volumes}/new?target=m1", f"{volumes}/new?target=m2"):
         first.delete(url)

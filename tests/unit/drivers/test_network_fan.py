@@ -41,7 +41,7 @@ def test_bridge_mtu_fits_underlay() -> None:
 
 
 @pytest.mark.parametrize(
-    "overlay, underlay, words",
+    "overlay, underlay, message",
     [
         ("240.0.0.0/8", "10.0.0.0/8", "Only /16 or /24 underlays are supported at this time"),
         ("240.0.0.0/12", "10.0.0.0/16", "Only /8 or /16 overlays are supported at this time"),
