@@ -172,7 +172,8 @@ async def _admit(incoming: BaseRequestWebsocket) -> Response | None:
         return response
     if request.headers.get("content-type", "").startswith(_FORM) and body_length(request.headers) in _FORM_SIZES:
         request.form = form(await request.body()) or {}
-    request.check_project()
+    if route.needs_project:
+        await request.check_project()
     if route.websocket:
         request.socket = Socket(websocket_ctx.websocket)
         if trusted := request.node.trust.authenticate(request.caller.peer, request.headers):

@@ -9,6 +9,7 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.drivers.storage.keys import POOL, VOLUME
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.projects.keys import PROJECT_KEYS
 from lxdnode.node.settings.keys import SERVER_KEYS
 
 
@@ -28,6 +29,7 @@ class Entity:
 
 ENTITIES = (
     Entity("server", "Server", SERVER_KEYS),
+    Entity("project", "Projects", PROJECT_KEYS),
     Entity("instance", "Containers and profiles", CONTAINER_KEYS),
     *(Entity(f"device-{name}", f"Device: {name}", kind.table, "device-conf") for name, kind in DEVICE_TYPES.items()),
     Entity("network-bridge", "Networks", NETWORK, "network-conf"),

@@ -29,12 +29,13 @@ from lxdnode.drivers.linux.scm_rights import Stream
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http import h11_limits
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES
+from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances import cloud_init
 from lxdnode.node.instances.records import Devices, Expanded, expand
 from lxdnode.node.instances.running.handle import DEVLXD_EVENT_TYPES, ContainerHandle
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.members.records import STANDALONE
+from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import unwrap_exception_groups
 
@@ -191,14 +192,15 @@ class _Connection:
             text = f"#cloud-config\ninstance-id: {instance_id}\nlocal-hostname: {container.name}\n{own}"
             return Response(text.encode(), 200, content_type=_RAW)
         if path.startswith("/1.0/images/") and path.endswith("/export"):
-            return await self._export(config, path.removeprefix("/1.0/images/").removesuffix("/export"))
+            return await self._export(container, path.removeprefix("/1.0/images/").removesuffix("/export"))
         raise _HttpError(404, "not found")
 
-    async def _export(self, config: Mapping[str, str], fingerprint: str) -> Response:
+    async def _export(self, container: Expanded, fingerprint: str) -> Response:
         """Export a public or cached image, identified by its full fingerprint (API extension `devlxd_images`)."""
-        if not is_true(config.get("security.devlxd.images")):
+        if not is_true(container.config.get("security.devlxd.images")):
             raise _HttpError(403, "not authorized")
-        image = self._node.store.view().get(IMAGES, fingerprint)
+        view = self._node.store.view()
+        image = view.get(IMAGES, fingerprint, image_group(effective_project(view, container.project, IMAGES_FEATURE)))
         if image is None or image.phase != "created" or not (image.public or image.cached):
             raise _HttpError(404, "not found")
         try:

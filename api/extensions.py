@@ -192,6 +192,16 @@ ADDITIONAL = (
     Extension("metrics_authentication", "full"),
     Extension("metadata_configuration", "full"),
     Extension("init_preseed", "full"),
+    Extension("projects", "full"),
+    Extension("container_copy_project", "full"),
+    Extension("storage_api_project", "full"),
+    Extension("image_source_project", "full"),
+    Extension("instance_project_move", "full"),
+    Extension("storage_volume_project_move", "full"),
+    Extension("instance_all_projects", "full"),
+    Extension("event_project", "full"),
+    Extension("storage_volumes_all_projects", "full"),
+    Extension("images_target_project", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -77,8 +77,9 @@ class ContainerJsonCache:
             parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
             if number % _SLICE == 0:
                 await trio.lowlevel.checkpoint()
-        if len(self._known) > 2 * len(ids) + _SLICE:
-            self._known = {id: self._known[id] for id in ids}
+        existing = view.raw_records(CONTAINERS.name, "")
+        if len(self._known) > 2 * len(existing) + _SLICE:
+            self._known = {id: known for id, known in self._known.items() if id in existing}
         return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
 
@@ -110,6 +111,7 @@ def render_container(view: View, instance: Expanded, live_state: LiveState) -> C
         status_code=STATUS_CODES[state],
         last_used_at=to_datetime(status.last_used_at),
         location=name_of(view, container.member),
+        project=container.project,
     )
 
 

@@ -16,11 +16,13 @@ import quart
 import trio
 
 from lxdnode.api.auth import RequestLimiter, Slot, identify
+from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.trust import check_still_trusted
-from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed, TooLarge
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.members.db import resolve_target
+from lxdnode.node.projects.records import effective_project, get_project, with_project
 from lxdnode.node.services import Services
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import run_until
 
 JSON_LIMIT = 4 * 2**20
@@ -305,8 +307,8 @@ class ApiRequest:
 
     @property
     def description(self) -> str:
-        """The request's method and path, as recorded in the history and the log."""
-        return f"{self.method} {self.path}"
+        """The request's method, path and project, as recorded in the history and the log."""
+        return f"{self.method} {with_project(self.path, self.project)}"
 
     @property
     def transaction(self) -> str | None:
@@ -379,14 +381,32 @@ class ApiRequest:
         """Buffer a body that was fully read through `stream`, so that the request can be forwarded."""
         self._body.keep(data)
 
-    def check_project(self) -> None:
-        """Reject requests for any project but the default one, so that they do not act on the wrong objects.
+    @property
+    def project(self) -> str:
+        """The name of the project that the request is for."""
+        return self.query.get("project") or DEFAULT_PROJECT
+
+    @property
+    def all_projects(self) -> bool:
+        """Whether a list or an event stream is requested for all projects."""
+        return is_true(self.query.get("all-projects"))
+
+    def project_for(self, feature: str, project: str = "") -> str:
+        """Return the project that holds the images, profiles or volumes (by `feature`) that the request refers to.
+
+        Args:
+            project: A project named in the body, to use instead of the request's.
+        """
+        return effective_project(self.node.store.view(), project or self.project, feature)
+
+    async def check_project(self) -> None:
+        """Check that the request's project exists. Untrusted clients see a missing project as an empty one.
 
         Raises:
-            NotFound: `?project` names another project.
+            NotFound: There is no such project.
         """
-        if (project := self.query.get("project", "")) not in ("", "default"):
-            raise NotFound(f"Project '{project}' not found: only the default project is supported")
+        if self.project != DEFAULT_PROJECT and self.caller.trusted:
+            get_project(await self.view(), self.project)
 
     def target(self, view: View) -> int | None:
         """Return the ID of the member named by `?target`, or None if there is no such parameter.

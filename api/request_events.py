@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.types.instances import ExecPost
-from lxdnode.node.images.records import IMAGES
+from lxdnode.node.images import db as image_db
+from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
 from lxdnode.raft.fsm.transaction import Event
 
 Context = dict[str, Any] | None
@@ -83,6 +84,10 @@ async def publish(declared: RequestEvent, request: ApiRequest) -> None:
     source = declared.source
     for name, value in request.arguments.items():
         source = source.replace(f"<{name}>", quote(_expand(request, name, value), safe=""))
+    if source.startswith("/1.0/images/"):
+        source = with_project(source, request.project_for(IMAGES_FEATURE))
+    elif not source.startswith("/1.0/warnings/"):
+        source = with_project(source, request.project)
     events.request_served(Event(declared.action, source, context, requestor=request.caller.requestor))
 
 
@@ -90,4 +95,5 @@ def _expand(request: ApiRequest, variable: str, value: str) -> str:
     """Return the value of a path variable, with an abbreviated image fingerprint in full."""
     if variable != "fingerprint":
         return value
-    return next((id for id, _image in request.node.store.view().all(IMAGES) if id.startswith(value)), value)
+    images = image_db.all_images(request.node.store.view(), request.project_for(IMAGES_FEATURE))
+    return next((id for id, _image in images if id.startswith(value)), value)

@@ -34,6 +34,7 @@ class Route:
         long_running: The handler may wait indefinitely. It takes no concurrency slot and is cancelled on disconnect.
         needs_slot: The request counts against the concurrency limit. Disable this only if the handler never waits.
         target: Supports `?target=MEMBER`.
+        needs_project: The project in `?project` must exist. Clients send it with every request.
         idempotent: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
         extension: The LXD API extension that introduced it.
         body: Type of the JSON request body, for the OpenAPI description.
@@ -49,6 +50,7 @@ class Route:
     long_running: bool = False
     needs_slot: bool = True
     target: bool = False
+    needs_project: bool = True
     idempotent: bool = False
     extension: str | None = None
     body: type | None = None
@@ -64,6 +66,7 @@ class Options(TypedDict, total=False):
     long_running: bool
     needs_slot: bool
     target: bool
+    needs_project: bool
     idempotent: bool
     extension: str
     body: type

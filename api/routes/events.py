@@ -19,7 +19,7 @@ _POLICY, _RESTART = 1008, 1012
 
 @blueprint.api_route("GET", "/1.0/events", websocket=True, extension="event_lifecycle")
 async def listen(request: ApiRequest) -> None:
-    """Stream events over a websocket. `type=a,b` selects the event types.
+    """Stream events over a websocket. `type=a,b` selects the event types, and `all-projects` every project.
 
     With `since`, a log index or an event's `id`, the lifecycle events after that point are replayed first, without loss
     or duplicates and regardless of the member used. Events no longer in the history are reported as one event of type
@@ -29,12 +29,13 @@ async def listen(request: ApiRequest) -> None:
     types = frozenset(request.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
     local, since = request.caller.member is not None, _since(request.query.get("since", ""))
     replayed = since is not None and "lifecycle" in types and not local
-    with request.services.events.listen(types - {"lifecycle"} if replayed else types, local) as listener:
+    project = None if local or request.all_projects else request.project
+    with request.services.events.listen(types - {"lifecycle"} if replayed else types, local, project) as listener:
         await request.socket.accept()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_on_disconnect, request, nursery.cancel_scope)
             if replayed and since is not None:
-                nursery.start_soon(_ignore_disconnect, _replay(request, since))
+                nursery.start_soon(_ignore_disconnect, _replay(request, listener, since))
             await _ignore_disconnect(_send(request, listener))
             nursery.cancel_scope.cancel()
 
@@ -66,10 +67,10 @@ async def _send(request: ApiRequest, listener: Listener) -> None:
     await request.socket.close(_POLICY, "too slow: events were lost")
 
 
-async def _replay(request: ApiRequest, since: tuple[int, float]) -> None:
+async def _replay(request: ApiRequest, listener: Listener, since: tuple[int, float]) -> None:
     index, number = since
     async for item in request.services.history.replay(request.node.log, index if number == float("inf") else index - 1):
-        for message in lifecycle(item, after=since):
+        for message in filter(listener.accepts, lifecycle(item, after=since)):
             await request.socket.send(encode(message))
     await request.socket.close(
         _RESTART, "this member's database was replaced: earlier event indexes are no longer valid"

@@ -10,8 +10,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import Alias, AliasesPost, AliasPost, AliasPut
 from lxdnode.node.errors import NotFound
 from lxdnode.node.images import db as image_db
-from lxdnode.node.images.records import ALIASES, IMAGES
+from lxdnode.node.images.records import ALIASES, IMAGES, image_group
 from lxdnode.node.images.records import Alias as Record
+from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("image_aliases", __name__)
@@ -21,23 +22,25 @@ blueprint = ApiBlueprint("image_aliases", __name__)
 async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    aliases = sorted((record for _id, record in view.all(ALIASES)), key=lambda alias: alias.name)
-    return sync([_render(record) if request.recursion else _url(record.name) for record in aliases])
+    aliases = [record for _id, record in view.in_project(ALIASES, _project(request))]
+    return sync([_render(record) if request.recursion else _url(request, record.name) for record in aliases])
 
 
 @blueprint.api_route("POST", "/1.0/images/aliases", body=AliasesPost, idempotent=True)
 async def create_alias(request: ApiRequest) -> Response:
     """Create an image alias. The target may be a fingerprint prefix."""
     body = await request.json(AliasesPost)
-    await request.transact(lambda tx: image_db.create_alias(tx, body.name, body.target, body.description))
-    return created(_url(body.name))
+    await request.transact(
+        lambda tx: image_db.create_alias(tx, _project(request), body.name, body.target, body.description)
+    )
+    return created(_url(request, body.name))
 
 
 @blueprint.api_route("GET", "/1.0/images/aliases/<path:name>", allow_untrusted=True, response=Alias)
 async def show_alias(request: ApiRequest) -> Response:
     """Get an image alias and its ETag. Untrusted clients can only see aliases of public images."""
     view = await request.view()
-    record = image_db.find_alias(view, request.arguments["name"])[1]
+    record = image_db.find_alias(view, _project(request), request.arguments["name"])[1]
     if not request.caller.trusted and not _is_public(view, record):
         raise NotFound(f"Image alias '{record.name}' not found")
     return sync(_render(record), etag=etag_of(_render(record)))
@@ -59,42 +62,48 @@ async def patch_alias(request: ApiRequest) -> Response:
 async def rename_alias(request: ApiRequest) -> Response:
     """Rename an image alias."""
     body = await request.json(AliasPost)
-    await request.transact(lambda tx: image_db.rename_alias(tx, request.arguments["name"], body.name))
-    return created(_url(body.name))
+    await request.transact(
+        lambda tx: image_db.rename_alias(tx, _project(request), request.arguments["name"], body.name)
+    )
+    return created(_url(request, body.name))
 
 
 @blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", idempotent=True)
 async def delete_alias(request: ApiRequest) -> Response:
     """Delete an image alias, keeping the image."""
-    await request.transact(lambda tx: image_db.remove_alias(tx, request.arguments["name"]))
+    await request.transact(lambda tx: image_db.remove_alias(tx, _project(request), request.arguments["name"]))
     return empty()
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     name = request.arguments["name"]
-    request.check_etag_early(etag_of(_render(image_db.find_alias(await request.view(), name)[1])))
+    request.check_etag_early(etag_of(_render(image_db.find_alias(await request.view(), _project(request), name)[1])))
     body = await request.json(AliasPut)
 
     def rule(tx: Tx) -> None:
-        record = image_db.find_alias(tx, name)[1]
+        record = image_db.find_alias(tx, _project(request), name)[1]
         request.check_etag(etag_of(_render(record)))
         target, description = body.target, body.description
         if merges:
             target = record.target if target is None else target
             description = record.description if description is None else description
-        image_db.replace_alias(tx, name, target or "", description or "")
+        image_db.replace_alias(tx, _project(request), name, target or "", description or "")
 
     await request.transact(rule)
     return empty()
 
 
 def _is_public(view: View, record: Record) -> bool:
-    image = view.get(IMAGES, record.target)
+    image = view.get(IMAGES, record.target, image_group(record.project))
     return image is not None and image.public
 
 
-def _url(name: str) -> str:
-    return f"/1.0/images/aliases/{quote(name)}"
+def _project(request: ApiRequest) -> str:
+    return request.project_for(IMAGES_FEATURE)
+
+
+def _url(request: ApiRequest, name: str) -> str:
+    return with_project(f"/1.0/images/aliases/{quote(name)}", _project(request))
 
 
 def _render(record: Record) -> Alias:

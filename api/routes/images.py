@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 
 from msgspec import UNSET
@@ -22,7 +23,7 @@ from lxdnode.node.images import pushes
 from lxdnode.node.images.downloads import DownloadOptions
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import UploadOptions
-from lxdnode.node.images.records import USES, ImageUse, Remote
+from lxdnode.node.images.records import USES, ImageUse, Remote, image_group
 from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.remotes import url as remote_url
 from lxdnode.node.images.remotes.base import is_fingerprint
@@ -30,6 +31,7 @@ from lxdnode.node.instances.db import owner as find_owner
 from lxdnode.node.instances.publish import PublishSource, publish
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.version import VERSION
@@ -47,12 +49,12 @@ async def list_images(request: ApiRequest) -> Response:
     Untrusted clients see only public images.
     """
     view = await request.view()
-    records = image_db.all_images(view, public_only=not request.caller.trusted)
+    records = image_db.all_images(view, _project(request), public_only=not request.caller.trusted)
     if not request.recursion and not request.query.get("filter"):
-        return sync([_url(fingerprint) for fingerprint, _record in records])
-    images = (_render(view, fingerprint, record) for fingerprint, record in records)
+        return sync([_url(request, fingerprint) for fingerprint, _record in records])
+    images = (_render(view, _project(request), fingerprint, record) for fingerprint, record in records)
     rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
-    return sync(rendered if request.recursion else [_url(image.fingerprint) for image in rendered])
+    return sync(rendered if request.recursion else [_url(request, image.fingerprint) for image in rendered])
 
 
 def _token(request: ApiRequest) -> Operation | None:
@@ -94,7 +96,9 @@ async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Ope
         except Invalid as error:
             wanted = error
     if token is not None and isinstance(wanted, UploadOptions):
-        wanted = pushes.upload_options(token, wanted.filename)
+        wanted = pushes.upload_options(request.node.store.view(), token, wanted.filename)
+    elif isinstance(wanted, UploadOptions):
+        wanted = replace(wanted, project=_project(request))
     return operation(_import(request, incoming, wanted, token))
 
 
@@ -132,6 +136,7 @@ def _import(
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)} | secret)
 
     return request.node.operations.create(
+        project=request.project if token is None else token.project,
         kind="task",
         description=DOWNLOADING,
         run=run,
@@ -151,7 +156,7 @@ async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response
         raise NodeError("Invalid images JSON")
     is_snapshot = "/" in source.name
     if source.name and source.type == ("snapshot" if is_snapshot else "container"):
-        member = find_owner(await request.view(), source.name.partition("/")[0])
+        member = find_owner(await request.view(), source.project or request.project, source.name.partition("/")[0])
         if member != request.node.member:
             return forward(request, member)
     image_db.check_compressor(body.compression_algorithm)
@@ -169,13 +174,18 @@ def _create_push_token(request: ApiRequest, body: ImagesPost) -> Operation:
     wanted = UploadOptions(
         public=body.public, properties=body.properties, expected=body.source.fingerprint, aliases=_aliases(body)
     )
-    return pushes.create_token(request.node, wanted, request.caller)
+    return pushes.create_token(request.node, wanted, request.caller, request.project)
 
 
 def _download(request: ApiRequest, body: ImagesPost) -> Operation:
     """Start the operation that downloads an image from another server and applies the requested properties."""
     images, requestor, secret = request.services.images, request.caller.author, body.source.secret
-    kept = DownloadOptions(auto_update=body.auto_update, public=body.public, record_source=body.source.type == "url")
+    kept = DownloadOptions(
+        auto_update=body.auto_update,
+        public=body.public,
+        record_source=body.source.type == "url",
+        project=_project(request),
+    )
 
     async def run(operation: Operation) -> None:
         with interruptible():
@@ -183,6 +193,7 @@ def _download(request: ApiRequest, body: ImagesPost) -> Operation:
             fingerprint = await request.services.downloads.get(remote, requestor, report, kept, secret=secret)
         point_of_no_return()
         size = await images.amend(
+            kept.project,
             fingerprint,
             requestor,
             filename=body.filename,
@@ -194,7 +205,12 @@ def _download(request: ApiRequest, body: ImagesPost) -> Operation:
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
     return request.node.operations.create(
-        kind="task", description=DOWNLOADING, run=run, deferred_cancel=True, requestor=requestor
+        project=request.project,
+        kind="task",
+        description=DOWNLOADING,
+        run=run,
+        deferred_cancel=True,
+        requestor=requestor,
     )
 
 
@@ -222,6 +238,7 @@ def _aliases(body: ImagesPost) -> tuple[tuple[str, str], ...]:
 def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
     requestor, source = request.caller.author, body.source
     wanted = UploadOptions(
+        project=_project(request),
         filename=body.filename,
         public=body.public,
         properties=body.properties,
@@ -231,14 +248,21 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
     async def run(operation: Operation) -> None:
         _check_source(source)
         async with request.services.images.incoming() as incoming:
-            requested = PublishSource(source.name, body.properties or None, body.compression_algorithm)
+            requested = PublishSource(
+                source.name, body.properties or None, body.compression_algorithm, source.project or request.project
+            )
             fingerprint, size = await publish(
                 request.node, request.services.storage, request.services.images, requested, wanted, incoming, requestor
             )
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
     return request.node.operations.create(
-        kind="task", description=DOWNLOADING, run=run, deferred_cancel=True, requestor=requestor
+        project=request.project,
+        kind="task",
+        description=DOWNLOADING,
+        run=run,
+        deferred_cancel=True,
+        requestor=requestor,
     )
 
 
@@ -258,7 +282,7 @@ async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
     view = await request.view()
     fingerprint, record = _find(request, view)
-    return sync(_render(view, fingerprint, record), etag=_etag(record))
+    return sync(_render(view, _project(request), fingerprint, record), etag=_etag(record))
 
 
 @blueprint.api_route("PUT", "/1.0/images/<fingerprint>", body=ImagePut, idempotent=True)
@@ -279,12 +303,17 @@ async def delete_image(request: ApiRequest) -> Response:
     given, requestor = request.arguments["fingerprint"], request.caller.author
 
     async def run(_operation: Operation) -> None:
-        await request.services.images.delete(given, requestor)
+        await request.services.images.delete(_project(request), given, requestor)
 
-    resources = {"images": [_url(given)]}
+    resources = {"images": [_url(request, given)]}
     return operation(
         request.node.operations.create(
-            kind="task", description="Deleting image", resources=resources, run=run, requestor=requestor
+            project=request.project,
+            kind="task",
+            description="Deleting image",
+            resources=resources,
+            run=run,
+            requestor=requestor,
         )
     )
 
@@ -310,7 +339,7 @@ async def export_image(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", body=ImageExportPost)
 async def push_image(request: ApiRequest) -> Response:
     """Push an image to another server that has issued a token for it."""
-    fingerprint, _record = image_db.find(await request.view(), request.arguments["fingerprint"])
+    fingerprint, _record = image_db.find(await request.view(), _project(request), request.arguments["fingerprint"])
     files = request.services.images.local_files(fingerprint)
     if files is None:
         if (holder := request.services.images.best_source(fingerprint)) is not None:
@@ -321,12 +350,18 @@ async def push_image(request: ApiRequest) -> Response:
     body, options = await request.json(ImageExportPost), request.services.downloads.connection_options
 
     async def run(_operation: Operation) -> None:
-        await pushes.send(fingerprint, files, body.target, body.secret, options(body.certificate))
+        await pushes.send(fingerprint, files, body.target, body.secret, options(body.certificate), body.project)
 
-    resources, requestor = {"images": [_url(fingerprint)]}, request.caller.author
+    resources, requestor = {"images": [_url(request, fingerprint)]}, request.caller.author
     return operation(
         request.node.operations.create(
-            kind="task", description="Sending image", resources=resources, run=run, cancel=True, requestor=requestor
+            project=request.project,
+            kind="task",
+            description="Sending image",
+            resources=resources,
+            run=run,
+            cancel=True,
+            requestor=requestor,
         )
     )
 
@@ -335,12 +370,13 @@ async def push_image(request: ApiRequest) -> Response:
 async def create_secret(request: ApiRequest) -> Response:
     """Create a token that lets an untrusted client download a private image once."""
     view = await request.view()
-    fingerprint, _record = image_db.find(view, request.arguments["fingerprint"])
+    fingerprint, _record = image_db.find(view, _project(request), request.arguments["fingerprint"])
     return operation(
         request.node.operations.create(
+            project=request.project,
             kind="token",
             description="Image download token",
-            resources={"images": [_url(fingerprint)]},
+            resources={"images": [_url(request, fingerprint)]},
             requestor=request.caller.author,
             caller=request.caller,
         )
@@ -350,15 +386,19 @@ async def create_secret(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", "/1.0/images/<fingerprint>/refresh", extension="image_force_refresh")
 async def refresh_image(request: ApiRequest) -> Response:
     """Update an image from its source. `refreshed` in the result tells whether a newer image was found."""
-    fingerprint, _record = image_db.find(await request.view(), request.arguments["fingerprint"])
+    fingerprint, _record = image_db.find(await request.view(), _project(request), request.arguments["fingerprint"])
     updates, requestor = request.services.updates, request.caller.author
 
     async def run(operation: Operation) -> None:
-        refreshed = await updates.refresh(fingerprint, requestor, operation.progress("download_progress"))
+        refreshed = await updates.refresh(
+            _project(request), fingerprint, requestor, operation.progress("download_progress")
+        )
         operation.update(metadata={"refreshed": refreshed})
 
     return operation(
-        request.node.operations.create(kind="task", description="Refreshing image", run=run, requestor=requestor)
+        request.node.operations.create(
+            project=request.project, kind="task", description="Refreshing image", run=run, requestor=requestor
+        )
     )
 
 
@@ -376,19 +416,21 @@ async def send_part(request: ApiRequest) -> Response:
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     view = await request.view()
-    fingerprint, record = image_db.find(view, request.arguments["fingerprint"])
+    fingerprint, record = image_db.find(view, _project(request), request.arguments["fingerprint"])
     request.check_etag_early(_etag(record))
     body = await request.json(ImagePut)
 
     def rule(tx: Tx) -> None:
-        record = image_db.find(tx, fingerprint)[1]
+        record = image_db.find(tx, _project(request), fingerprint)[1]
         request.check_etag(_etag(record))
         public, auto_update, properties = bool(body.public), bool(body.auto_update), body.properties or {}
         if merges:
             public = record.public if body.public is None else public
             auto_update = record.auto_update if body.auto_update is None else auto_update
             properties = record.properties | properties
-        image_db.replace(tx, fingerprint, public=public, auto_update=auto_update, properties=properties)
+        image_db.replace(
+            tx, _project(request), fingerprint, public=public, auto_update=auto_update, properties=properties
+        )
 
     await request.transact(rule)
     return empty()
@@ -399,14 +441,18 @@ def _find(request: ApiRequest, view: View) -> tuple[str, Record]:
     given = request.arguments["fingerprint"]
     if not request.caller.trusted and (secret := request.query.get("secret")):
         with suppress(NodeError):  # An ambiguity error would reveal private images.
-            fingerprint, record = image_db.find(view, given)
-            if not record.public and request.services.images.redeem_secret(_url(fingerprint), secret):
+            fingerprint, record = image_db.find(view, _project(request), given)
+            if not record.public and request.services.images.redeem_secret(_url(request, fingerprint), secret):
                 return fingerprint, record
-    return image_db.find(view, given, public_only=not request.caller.trusted)
+    return image_db.find(view, _project(request), given, public_only=not request.caller.trusted)
 
 
-def _url(fingerprint: str) -> str:
-    return f"/1.0/images/{fingerprint}"
+def _project(request: ApiRequest) -> str:
+    return request.project_for(IMAGES_FEATURE)
+
+
+def _url(request: ApiRequest, fingerprint: str) -> str:
+    return with_project(f"/1.0/images/{fingerprint}", _project(request))
 
 
 def _etag(record: Record) -> str:
@@ -418,12 +464,12 @@ def _last_used(use: ImageUse | None) -> datetime:
     return to_datetime(use.last_used_at if use else ZERO_TIME)
 
 
-def _render(view: View, fingerprint: str, record: Record) -> Image:
+def _render(view: View, project: str, fingerprint: str, record: Record) -> Image:
     return Image(
         auto_update=record.auto_update,
         properties=record.properties,
         public=record.public,
-        aliases=[AliasName(alias.name, alias.description) for alias in image_db.aliases(view, fingerprint)],
+        aliases=[AliasName(alias.name, alias.description) for alias in image_db.aliases(view, project, fingerprint)],
         architecture=record.architecture,
         cached=record.cached,
         filename=record.filename,
@@ -431,7 +477,7 @@ def _render(view: View, fingerprint: str, record: Record) -> Image:
         size=record.size,
         created_at=to_datetime(record.created_at),
         expires_at=to_datetime(record.expires_at),
-        last_used_at=_last_used(view.get(USES, fingerprint)),
+        last_used_at=_last_used(view.get(USES, fingerprint, image_group(project))),
         uploaded_at=to_datetime(record.uploaded_at),
         update_source=UNSET if record.update_source is None else _source(record.update_source),
     )

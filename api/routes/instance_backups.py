@@ -15,12 +15,13 @@ from lxdnode.api.instance_json import render_backup as show
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import container_url, find_local_container
+from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
 from lxdnode.node.images.db import check_compressor
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.records import Backup as Record
+from lxdnode.node.projects.records import with_project
 
 blueprint = ApiBlueprint("instance_backups", __name__)
 
@@ -32,10 +33,11 @@ _PATH = "/1.0/instances/<name>/backups"
 async def list_backups(request: ApiRequest) -> Response:
     """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
-    records = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, name))]
+    records = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, request.project, name))]
     if request.recursion:
         return sync([show(name, backup) for backup in records])
-    return sync([f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in records])
+    paths = (f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in records)
+    return sync([with_project(path, request.project) for path in paths])
 
 
 @blueprint.api_route("POST", _PATH, extension=_EXTENSION, body=BackupsPost)
@@ -54,7 +56,7 @@ async def create_backup(request: ApiRequest) -> Response:
         optimized_storage=body.optimized_storage,
     )
     resources = {
-        "containers": [container_url(container.name)],
+        "containers": [instance_db.url(container.project, container.name)],
         "backups": [f"/1.0/backups/{quote(backup.name, safe='')}"],
     }
     create, requestor, compressor = (
@@ -75,7 +77,9 @@ async def create_backup(request: ApiRequest) -> Response:
 async def show_backup(request: ApiRequest) -> Response:
     """Get a container backup."""
     view, name = await request.view(), request.arguments["name"]
-    return sync(show(name, backup_db.find(view, instance_db.find(view, name), request.arguments["backup"])[1]))
+    return sync(
+        show(name, backup_db.find(view, instance_db.find(view, request.project, name), request.arguments["backup"])[1])
+    )
 
 
 @blueprint.api_route("POST", f"{_PATH}/<backup>", extension=_EXTENSION, body=BackupPost)
@@ -89,7 +93,7 @@ async def rename_backup(request: ApiRequest) -> Response:
     return _start_operation(
         request,
         "Renaming container backup",
-        {"containers": [container_url(container.name)]},
+        {"containers": [instance_db.url(container.project, container.name)]},
         lambda _op: rename(container.id, id, body.name, request.caller.author),
     )
 
@@ -103,7 +107,7 @@ async def delete_backup(request: ApiRequest) -> Response:
     return _start_operation(
         request,
         "Removing container backup",
-        {"container": [container_url(container.name)]},
+        {"container": [instance_db.url(container.project, container.name)]},
         lambda _op: delete(container.id, id, request.caller.author),
     )
 
@@ -125,6 +129,7 @@ def _start_operation(
 ) -> Response:
     return operation(
         request.node.operations.create(
+            project=request.project,
             kind="task",
             description=description,
             resources=resources,

@@ -5,8 +5,9 @@ from quart.wrappers import Response
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import container_url, find_local_container
+from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.instances import ConsolePost
+from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.sessions import console
 
 blueprint = ApiBlueprint("instance_console", __name__)
@@ -20,9 +21,10 @@ async def attach_console(request: ApiRequest) -> Response:
     session = console.ConsoleSession(request.services.containers.runner, container, body.width, body.height)
     return operation(
         request.node.operations.create(
+            project=request.project,
             kind="websocket",
             description="Showing console",
-            resources={"containers": [container_url(container.name)]},
+            resources={"containers": [instance_db.url(container.project, container.name)]},
             metadata={"fds": session.sockets.secrets},
             sockets=session.sockets,
             run=session.run,
@@ -36,12 +38,12 @@ async def attach_console(request: ApiRequest) -> Response:
 async def show_console_log(request: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(request)
-    return raw(await console.read_log(request.services.containers.runner, container.name))
+    return raw(await console.read_log(request.services.containers.runner, container.qualified_name))
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/console", extension="console")
 async def clear_console_log(request: ApiRequest) -> Response:
     """Clear a container's console log."""
     container = await find_local_container(request)
-    await console.clear_log(request.services.containers.runner, container.name)
+    await console.clear_log(request.services.containers.runner, container.qualified_name)
     return empty()

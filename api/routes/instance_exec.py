@@ -10,11 +10,13 @@ from quart.wrappers import Response
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import container_url, find_local_container
+from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.instances import ExecPost
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
+from lxdnode.node.projects.records import with_project
 
 blueprint = ApiBlueprint("instance_exec", __name__)
 
@@ -36,9 +38,10 @@ async def execute(request: ApiRequest) -> Response:
     sockets = execution.sockets() if body.wait_for_websocket else None
     return operation(
         request.node.operations.create(
+            project=request.project,
             kind="websocket" if sockets else "task",
             description="Executing command",
-            resources={"containers": [container_url(container.name)]},
+            resources={"containers": [instance_db.url(container.project, container.name)]},
             metadata={"fds": sockets.secrets} if sockets else None,
             sockets=sockets,
             run=execution.run,
@@ -56,7 +59,7 @@ async def list_logs(request: ApiRequest) -> Response:
     file_names = [path.name for path in await directory.iterdir()] if await directory.is_dir() else []
     return sync(
         [
-            f"{request.instances_url}/{quote(container.name)}/logs/{quote(name)}"
+            with_project(f"{request.instances_url}/{quote(container.name)}/logs/{quote(name)}", container.project)
             for name in sorted(file_names)
             if _LOG.fullmatch(name)
         ]
@@ -89,7 +92,7 @@ async def delete_log(request: ApiRequest) -> Response:
 
 
 def _log_directory(request: ApiRequest, container: Expanded) -> Any:
-    return request.services.containers.runner.paths(container.name).logs
+    return request.services.containers.runner.paths(container.qualified_name).logs
 
 
 def _log(request: ApiRequest, container: Expanded) -> trio.Path:

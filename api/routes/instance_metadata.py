@@ -113,7 +113,7 @@ def _name(request: ApiRequest) -> str:
 
 def _volume(request: ApiRequest, container: Expanded) -> Path:
     """Return the path of a local container's root volume."""
-    return request.services.storage.container_path(container.container.pool, container.name)
+    return request.services.storage.container_path(container.container.pool, container.qualified_name)
 
 
 async def _change(request: ApiRequest, container: Expanded, write: Callable[[], None]) -> Response:

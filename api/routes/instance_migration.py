@@ -32,6 +32,7 @@ from lxdnode.node.migration.session import (
     ProgressCallback,
 )
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import with_project
 from lxdnode.node.storage import volume_copies
 from lxdnode.node.store.tables import Tx
 
@@ -72,7 +73,7 @@ async def send_container(
         await send(container.id, snapshot, container_only, sockets, report, live)
 
     description = "Transferring snapshot" if snapshot else "Migrating container"
-    resources = {"containers": [instance_db.url(container.name)]}
+    resources = {"containers": [instance_db.url(container.project, container.name)]}
     return await _send(request, description, resources, work, target, LIVE_SOCKET_NAMES if live else SOCKET_NAMES)
 
 
@@ -157,7 +158,7 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
         finally:
             reserved.set()
 
-    resources = {"containers": [instance_db.url(wanted.name)]}
+    resources = {"containers": [instance_db.url(wanted.project, wanted.name)]}
     if source.type == "copy":
         return _pull(request, "Creating container", resources, work, await _from_member(request, source, wanted.name))
     response = _receive(
@@ -176,10 +177,13 @@ async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
     """
     view = request.node.store.view()
     container, is_snapshot, snapshot = source.source.partition("/")
-    member = find_member(view, instance_db.owner(view, container))
+    project = source.project or request.project
+    member = find_member(view, instance_db.owner(view, project, container))
     if member is None:
         raise NodeError(f"Container '{container}' is not on any member of this cluster")
-    path = instance_db.url(container) + (f"/snapshots/{quote(snapshot)}" if is_snapshot else "")
+    path = with_project(
+        f"/1.0/containers/{container}" + (f"/snapshots/{quote(snapshot)}" if is_snapshot else ""), project
+    )
     body = {
         "name": name,
         "migration": True,
@@ -257,6 +261,7 @@ def _start_operation(
     cancel: bool = False,
 ) -> Operation:
     return request.node.operations.create(
+        project=request.project,
         kind="websocket" if sockets else "task",
         description=description,
         resources=resources,

@@ -18,6 +18,7 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import with_project
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.timeutil import expiry_seconds
@@ -31,13 +32,12 @@ _PATH = "/1.0/instances/<name>/snapshots"
 async def list_snapshots(request: ApiRequest) -> Response:
     """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
-    id = instance_db.find(view, name)
+    id = instance_db.find(view, request.project, name)
     records = snapshot_db.list_snapshots(view, id)
     if request.recursion:
         return sync([render_snapshot(view, id, snapshot) for _, snapshot in records])
-    return sync(
-        [f"{request.instances_url}/{quote(name)}/snapshots/{quote(snapshot.name, safe='')}" for _, snapshot in records]
-    )
+    paths = (f"{request.instances_url}/{quote(name)}/snapshots/{quote(record.name, safe='')}" for _, record in records)
+    return sync([with_project(path, request.project) for path in paths])
 
 
 @blueprint.api_route("POST", _PATH, body=SnapshotsPost)
@@ -53,7 +53,9 @@ async def create_snapshot(request: ApiRequest) -> Response:
     async def create(operation: Operation) -> None:
         name = await parts.containers.snapshots.create(container.id, body.name, body.stateful, requestor, expires_at)
         url = f"{INSTANCES}/{quote(container.name)}/snapshots/{quote(name, safe='')}"
-        operation.update(resources={**(operation.resources or {}), "instances_snapshots": [url]})
+        operation.update(
+            resources={**(operation.resources or {}), "instances_snapshots": [with_project(url, container.project)]}
+        )
 
     return start_operation(request, "Snapshotting container", container.name, create, deferred_cancel=not body.stateful)
 
@@ -62,7 +64,7 @@ async def create_snapshot(request: ApiRequest) -> Response:
 async def read_snapshot(request: ApiRequest) -> Response:
     """Get a container snapshot and its ETag."""
     view = await request.view()
-    id = instance_db.find(view, request.arguments["name"])
+    id = instance_db.find(view, request.project, request.arguments["name"])
     _, snapshot = snapshot_db.find(view, id, request.arguments["snapshot"])
     return sync(render_snapshot(view, id, snapshot), etag=etag_of([snapshot.expires_at]))
 
@@ -88,7 +90,7 @@ async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
     body, name = await request.json(SnapshotPut), request.arguments["name"]
 
     def change(tx: Tx) -> None:
-        container = instance_db.find(tx, name)
+        container = instance_db.find(tx, request.project, name)
         id, snapshot = snapshot_db.find(tx, container, request.arguments["snapshot"])
         request.check_etag(etag_of([snapshot.expires_at]))
         if body.expires_at or not keep_if_absent:
@@ -112,7 +114,7 @@ async def rename_snapshot(request: ApiRequest) -> Response:
         _check_migration(container.name, body)
         return await send_container(request, container, body.target, snapshot=old)
     check_name(body.name)
-    snapshot_db.check_name_available(view, f"{container.name}/{body.name}")
+    snapshot_db.check_name_available(view, container.project, f"{container.name}/{body.name}")
     rename, requestor = request.services.containers.snapshots.rename, request.caller.author
     return start_operation(
         request, "Renaming snapshot", container.name, lambda _op: rename(container.id, old, body.name, requestor)

@@ -37,8 +37,9 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("instances", __name__)
 
@@ -50,21 +51,23 @@ _rendered = ContainerJsonCache()
 async def list_containers(request: ApiRequest) -> Response:
     """List the containers sorted by name, as URLs or, with `recursion`, as objects.
 
-    `filter` restricts the list. With `recursion=2`, each object includes `state`, `snapshots` and `backups`.
+    `filter` restricts the list, and `all-projects` extends it to every project. With `recursion=2`, each object
+    includes `state`, `snapshots` and `backups`.
     """
     view = await request.view()
-    entries = sorted((container.name, id) for id, container in view.all(CONTAINERS))
+    containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
+    entries = sorted((container.name, container.project, id) for id, container in containers)
     live_state = _live_state(request, request.node.members.reachable())
     if not _includes_containers(request.query.get("instance-type", "")):
         entries = []
     text = request.query.get("filter", "")
     if text:
         entries = await apply_filter(
-            text, ((entry, render_container(view, expand(view, entry[1]), live_state)) for entry in entries)
+            text, ((entry, render_container(view, expand(view, entry[2]), live_state)) for entry in entries)
         )
     if not request.recursion:
-        return sync([f"{request.instances_url}/{quote(name)}" for name, _ in entries])
-    ids = [id for _, id in entries]
+        return sync([with_project(f"{request.instances_url}/{quote(name)}", project) for name, project, _ in entries])
+    ids = [id for _, _, id in entries]
     if request.query["recursion"] == "2":
         return sync(await _render_full(request, view, ids))
     return sync(await _rendered.render_all(view, ids, live_state))
@@ -86,9 +89,10 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
 
     Containers on a member that does not respond have status Error and a null state.
     """
-    members = {id: container.member for id, container in view.all(CONTAINERS)}
+    members = {id: container.member for id in ids if (container := view.get(CONTAINERS, id))}
+    project = None if request.all_projects else request.project
     member_states = await states.states_by_member(
-        request.node, request.services.containers.runner, view, {members[id] for id in ids}
+        request.node, request.services.containers.runner, view, set(members.values()), project
     )
 
     def more(id: str) -> dict[str, Any]:
@@ -116,14 +120,15 @@ async def create_container(request: ApiRequest) -> Response:
         raise Invalid('Invalid instance type: lxd-node supports only "container"')
     view = await request.view()
     member = creation.member_for(
-        view, request.node, body, request.query.get("target", ""), request.caller.member is not None
+        view, request.node, request.project, body, request.query.get("target", ""), request.caller.member is not None
     )
     if member != request.node.member:
         return forward(request, member)
-    wanted, origin = creation.resolve_request(view, request.node, body)
+    wanted, origin = creation.resolve_request(view, request.node, request.project, body)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         return await receive_container(request, body.source, wanted)
     parts, requestor = request.services, request.caller.author
+    sources = (instance_db.url(body.source.project or request.project, name) for name in origin.resources)
 
     async def create(operation: Operation) -> None:
         id = await creation.create(
@@ -132,7 +137,7 @@ async def create_container(request: ApiRequest) -> Response:
         if body.start:
             await parts.containers.lifecycle.start(id)
 
-    return start_operation(request, "Creating container", wanted.name, create, *origin.resources, deferred_cancel=True)
+    return start_operation(request, "Creating container", wanted.name, create, *sources, deferred_cancel=True)
 
 
 async def _import(request: ApiRequest) -> Response:
@@ -150,6 +155,7 @@ async def _import(request: ApiRequest) -> Response:
         name=request.headers.get("x-lxd-name", ""),
         pool=request.headers.get("x-lxd-pool", ""),
         trusted=is_true(request.query.get("trusted")) or request.node.settings.flag("backups.trusted"),
+        project=request.project,
     )
 
     async def restore(operation: Operation) -> None:
@@ -166,7 +172,7 @@ async def _import(request: ApiRequest) -> Response:
 async def show_container(request: ApiRequest) -> Response:
     """Get a container and its ETag."""
     view = await request.view()
-    instance = expand(view, instance_db.find(view, request.arguments["name"]))
+    instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     return sync(
         render_container(view, instance, _live_state(request, request.node.members.reachable())), etag=_etag(instance)
     )
@@ -240,17 +246,19 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
 
 @blueprint.api_route("POST", "/1.0/instances/<name>", target=True, body=ContainerPost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
-    """Rename a container, move it to the member `target` or to another pool, or migrate it to another server."""
+    """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
     body = await request.json(ContainerPost)
+    is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
     if (
-        body.migration
+        not is_local_move
+        and body.migration
         and request.query.get("target")
         and (taken := await _move_from_offline_member(request, body.name))
     ):
         return taken
     container = await find_local_container(request)
-    if body.migration and body.pool:
-        return _change_pool(request, container, body)
+    if is_local_move or (body.migration and body.project and not request.query.get("target")):
+        return _move_locally(request, container, body)
     if body.migration and request.query.get("target"):
         return _move(
             request,
@@ -262,7 +270,7 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
         live = request.services.containers.migrations.is_live(container.id, body.live)
         container_only = body.container_only or body.instance_only
         return await send_container(request, container, body.target, container_only=container_only, live=live)
-    name_reservations.check_free(request.node.store.view(), body.name, container.id)
+    name_reservations.check_free(request.node.store.view(), qualify(container.project, body.name), container.id)
     return start_operation(
         request,
         "Renaming container",
@@ -271,34 +279,39 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
     )
 
 
-def _change_pool(request: ApiRequest, container: Expanded, body: ContainerPost) -> Response:
-    """Move a stopped container to another storage pool on the same member, optionally renaming it."""
+def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost) -> Response:
+    """Move a stopped container to another storage pool or project on the same member, optionally renaming it."""
     if request.query.get("target"):
-        raise Invalid("Cannot move a container to another member and another pool at once: do one after the other")
-    _check_movable(request.node.store.view(), container, name := body.name or container.name)
-    pool = request.node.store.view().get_by_name(POOLS, body.pool)[1].name
-    own, requestor, instance_only = (
-        request.services.containers,
-        request.caller.author,
-        body.container_only or body.instance_only,
-    )
+        other = "pool" if body.pool else "project"
+        raise Invalid(f"Cannot move a container to another member and another {other} at once: do one after the other")
+    view, name = request.node.store.view(), body.name or container.name
+    project = get_project(view, body.project or container.project).name
+    _check_movable(view, container, project, name)
+    if project != container.project:  # Fail before the volume is copied to another pool.
+        instance_db.rename(Tx(view.state), container.id, name, project)
+    pool = view.get_by_name(POOLS, body.pool or container.container.pool)[1].name
+    own, requestor = request.services.containers, request.caller.author
+    instance_only = body.container_only or body.instance_only
 
     async def move(operation: Operation) -> None:
         if pool != container.container.pool:
             await own.moves.change_pool(container.id, pool, operation.id, requestor, container_only=instance_only)
         point_of_no_return()
-        if name != container.name:
-            await own.lifecycle.rename(container.id, name, requestor)
+        if (project, name) != (container.project, container.name):
+            await own.lifecycle.rename(container.id, name, requestor, project)
+        if instance_only and project != container.project:
+            for _id, snapshot in snapshot_db.list_snapshots(request.node.store.view(), container.id):
+                await own.snapshots.delete(container.id, snapshot.name, requestor)
 
     return start_operation(request, "Moving container", container.name, move, deferred_cancel=True)
 
 
-def _check_movable(view: View, container: Expanded, name: str, live: bool = False) -> None:
+def _check_movable(view: View, container: Expanded, project: str, name: str, live: bool = False) -> None:
     if container.status.state != STOPPED and not live:
         raise Invalid(move_db.RUNNING_ERROR)
-    if name != container.name:
-        validation.check_name(name, "Invalid container name")
-        name_reservations.check_free(view, name, container.id)
+    if (project, name) != (container.project, container.name):
+        validation.check_name_in_project(project, name)
+        name_reservations.check_free(view, qualify(project, name), container.id)
 
 
 async def _move_from_offline_member(request: ApiRequest, name: str) -> Response | None:
@@ -307,7 +320,7 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
     Returns None if the member is reachable or the storage is not shared.
     """
     view, moves = await request.view(), request.services.containers.moves
-    instance = expand(view, instance_db.find(view, request.arguments["name"]))
+    instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     if instance.container.member in {*request.node.members.reachable(), request.node.member} or not moves.is_shared(
         instance.id
     ):
@@ -332,7 +345,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
         raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid("Target node is offline: start that cluster member, or choose another target")
-    _check_movable(view, container, name, live)
+    _check_movable(view, container, container.project, name, live)
     send = request.services.containers.moves.send
     return start_operation(
         request,
@@ -408,7 +421,8 @@ async def list_states(request: ApiRequest) -> Response:
     """Get the runtime state of this member's containers by ID. For cluster members only."""
     if request.caller.member is None:
         raise Forbidden()
-    return sync(await states.local_states(request.node, request.services.containers.runner, request.node.store.view()))
+    runner, project = request.services.containers.runner, request.query.get("project")
+    return sync(await states.local_states(request.node, runner, request.node.store.view(), project))
 
 
 @blueprint.api_route("POST", "/internal/containers/settle", body=ChangedProfile)
@@ -433,7 +447,7 @@ async def find_local_container(request: ApiRequest) -> Expanded:
         Unavailable: This member's database has not caught up with its host's state.
     """
     view: View = await request.view()
-    instance = expand(view, instance_db.find(view, request.arguments["name"]))
+    instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     if instance.container.member != request.node.member:
         raise OnOtherMember(instance.container.member)
     request.node.watermark.check()
@@ -445,11 +459,6 @@ def _live_state(request: ApiRequest, members: Iterable[int]) -> LiveState:
     return LiveState({request.node.member, *members}, reports.pending_states(), reports.pending_stateful())
 
 
-def container_url(name: str) -> str:
-    """Return the API URL of a container. The slash in a snapshot name (`CT/SNAP`) is not escaped."""
-    return f"/1.0/containers/{quote(name)}"
-
-
 def start_operation(
     request: ApiRequest,
     description: str,
@@ -458,10 +467,11 @@ def start_operation(
     *more: str,
     deferred_cancel: bool = False,
 ) -> Response:
-    """Start an operation on the container `name` (and any in `more`), and return its 202 response."""
-    resources = {"containers": [container_url(name), *(container_url(extra) for extra in more)]}
+    """Start an operation on the container `name` (and those at the URLs in `more`), and return its 202 response."""
+    resources = {"containers": [instance_db.url(request.project, name), *more]}
     return operation(
         request.node.operations.create(
+            project=request.project,
             kind="task",
             description=description,
             resources=resources,

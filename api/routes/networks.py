@@ -28,6 +28,7 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.networks.records import Network as Record
+from lxdnode.node.projects.records import container_url, split_qualified
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("networks", __name__)
@@ -120,7 +121,7 @@ async def delete_network(request: ApiRequest) -> Response:
 async def list_leases(request: ApiRequest) -> Response:
     """List a network's DHCP leases: the static ones of all members and the dynamic ones of this member."""
     await request.view()
-    return sync(request.services.networks.leases(request.arguments["name"]))
+    return sync(request.services.networks.leases(request.arguments["name"], request.project))
 
 
 @blueprint.api_route("GET", "/1.0/networks/<name>/state", extension="network_state", target=True, response=NetworkState)
@@ -196,7 +197,7 @@ def _url(name: str) -> str:
 
 
 def _used_by(containers: list[str]) -> list[str]:
-    return [f"/1.0/containers/{name}" for name in containers]
+    return [container_url(*split_qualified(name)) for name in containers]
 
 
 def _managed(request: ApiRequest, view: View, record: Record, target: int | None, used: list[str]) -> Network:

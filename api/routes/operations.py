@@ -23,10 +23,14 @@ _ROLLBACK_WAIT = 10.0
 
 @blueprint.api_route("GET", "/1.0/operations")
 async def list_operations(request: ApiRequest) -> Response:
-    """List the operations of all reachable members, grouped by status, as URLs or, with `recursion`, as objects."""
-    rendered = [operation.render() for operation in request.node.operations.all()]
+    """List a project's operations on all reachable members, by status, as URLs or, with `recursion`, as objects.
+
+    A cluster member gets this member's operations in all projects, each with a `project` field.
+    """
+    rendered = [operation.render() | {"project": operation.project} for operation in request.node.operations.all()]
     if request.caller.member is None:
         rendered += await request.services.feeds.operations()
+        rendered = [item for item in rendered if item.pop("project") == request.project or request.all_projects]
     by_status: dict[str, list[Any]] = {}
     for operation in rendered:
         item = operation if request.recursion else f"/1.0/operations/{operation['id']}"
@@ -34,13 +38,13 @@ async def list_operations(request: ApiRequest) -> Response:
     return sync(by_status)
 
 
-@blueprint.api_route("GET", "/1.0/operations/<id>")
+@blueprint.api_route("GET", "/1.0/operations/<id>", needs_project=False)
 async def show_operation(request: ApiRequest) -> Response:
     """Get an operation. A finished operation remains available until its result is evicted."""
     return _foreign_operation_response(request) or sync(request.node.operations.get(request.arguments["id"]).render())
 
 
-@blueprint.api_route("DELETE", "/1.0/operations/<id>", long_running=True)
+@blueprint.api_route("DELETE", "/1.0/operations/<id>", long_running=True, needs_project=False)
 async def cancel_operation(request: ApiRequest) -> Response:
     """Cancel a running operation, or revoke a token."""
     if elsewhere := _foreign_operation_response(request):
@@ -64,7 +68,7 @@ def _has_secret(request: ApiRequest) -> bool:
     return any(operation.has_secret(request.query.get("secret", "")) for operation in matching)
 
 
-@blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret)
+@blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret, needs_project=False)
 async def wait_for_operation(request: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
     if elsewhere := _foreign_operation_response(request):
@@ -74,7 +78,7 @@ async def wait_for_operation(request: ApiRequest) -> Response:
     return sync(operation.render())
 
 
-@blueprint.api_route("GET", "/1.0/operations/<id>/websocket", websocket=True, allow_untrusted=True)
+@blueprint.api_route("GET", "/1.0/operations/<id>/websocket", websocket=True, allow_untrusted=True, needs_project=False)
 async def connect_operation(request: ApiRequest) -> None:
     """Connect to one of an operation's websockets. The `secret` parameter authorizes the client."""
     secret = request.query.get("secret", "")

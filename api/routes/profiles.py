@@ -2,9 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from urllib.parse import quote
 
-import msgspec
 import trio
 from quart.wrappers import Response
 
@@ -17,6 +15,7 @@ from lxdnode.node.instances import cloud_init
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
+from lxdnode.node.projects.records import PROFILES_FEATURE, container_url, profile_url
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("profiles", __name__)
@@ -30,26 +29,32 @@ Content = Callable[[Record, ProfilePut], Fields]
 async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    records = sorted(view.all(PROFILES), key=lambda item: item[1].name)
+    records = list(view.in_project(PROFILES, _project(request)))
     if request.recursion:
         return sync([_render(view, id, record) for id, record in records])
-    return sync([_url(record.name) for _id, record in records])
+    return sync([profile_url(record.project, record.name) for _id, record in records])
 
 
 @blueprint.api_route("POST", "/1.0/profiles", body=ProfilesPost, idempotent=True)
 async def create_profile(request: ApiRequest) -> Response:
     """Create a profile."""
     body = await request.json(ProfilesPost)
-    record = Record(name=body.name, description=body.description, config=body.config, devices=body.devices)
+    record = Record(
+        name=body.name,
+        project=_project(request),
+        description=body.description,
+        config=body.config,
+        devices=body.devices,
+    )
     await request.transact(lambda tx: profile_db.create(tx, record))
-    return created(_url(body.name))
+    return created(profile_url(_project(request), body.name))
 
 
 @blueprint.api_route("GET", "/1.0/profiles/<name>", response=Profile)
 async def show_profile(request: ApiRequest) -> Response:
     """Get a profile and its ETag."""
     view = await request.view()
-    id, record = view.get_by_name(PROFILES, request.arguments["name"])
+    id, record = view.get_by_name(PROFILES, request.arguments["name"], _project(request))
     return sync(_render(view, id, record), etag=_etag(record))
 
 
@@ -69,14 +74,14 @@ async def patch_profile(request: ApiRequest) -> Response:
 async def rename_profile(request: ApiRequest) -> Response:
     """Rename a profile."""
     body = await request.json(ProfilePost)
-    await request.transact(lambda tx: profile_db.rename(tx, request.arguments["name"], body.name))
-    return created(_url(body.name))
+    await request.transact(lambda tx: profile_db.rename(tx, _project(request), request.arguments["name"], body.name))
+    return created(profile_url(_project(request), body.name))
 
 
 @blueprint.api_route("DELETE", "/1.0/profiles/<name>", idempotent=True)
 async def delete_profile(request: ApiRequest) -> Response:
     """Delete a profile that no container uses."""
-    await request.transact(lambda tx: profile_db.remove(tx, request.arguments["name"]))
+    await request.transact(lambda tx: profile_db.remove(tx, _project(request), request.arguments["name"]))
     return empty()
 
 
@@ -87,14 +92,14 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
 
 async def _change(request: ApiRequest, content: Content) -> Response:
     """Update a profile with the fields computed by `content`, and apply it to the containers that use it."""
-    name = request.arguments["name"]
-    request.check_etag_early(_etag(_find(await request.view(), name)))
+    project, name = _project(request), request.arguments["name"]
+    request.check_etag_early(_etag(_find(await request.view(), project, name)))
     body = await request.json(ProfilePut)
 
     def change(tx: Tx) -> tuple[str, list[str]]:
-        record = _find(tx, name)
+        record = _find(tx, project, name)
         request.check_etag(_etag(record))
-        id = profile_db.replace(tx, name, *content(record, body))
+        id = profile_db.replace(tx, project, name, *content(record, body))
         affected = cloud_init.affected_by_profile(tx, id, record)
         cloud_init.renew(tx, affected[: cloud_init.BATCH])
         return id, affected
@@ -109,14 +114,14 @@ async def _change(request: ApiRequest, content: Content) -> Response:
     return empty()
 
 
-def _find(view: View, name: str) -> Record:
+def _find(view: View, project: str, name: str) -> Record:
     """Return the named profile's record.
 
     Raises:
         NotFound: There is no such profile. LXD 3.3 returned 500 for this; later versions return 404.
     """
     try:
-        _id, record = view.get_by_name(PROFILES, name)
+        _id, record = view.get_by_name(PROFILES, name, project)
     except NotFound:
         raise NotFound(f"Failed to retrieve profile='{name}': not found") from None
     return record
@@ -126,10 +131,10 @@ def _etag(record: Record) -> str:
     return etag_of([record.config, record.description, record.devices])
 
 
-def _url(name: str) -> str:
-    return f"/1.0/profiles/{quote(name, safe='')}"
+def _project(request: ApiRequest) -> str:
+    return request.project_for(PROFILES_FEATURE)
 
 
 def _render(view: View, id: str, record: Record) -> Profile:
-    used_by = [f"/1.0/containers/{container.name}" for _, container in profile_db.containers_using(view, id)]
-    return Profile(used_by=used_by, **msgspec.structs.asdict(record))
+    used_by = [container_url(user.project, user.name) for _, user in profile_db.containers_using(view, id)]
+    return Profile(record.name, record.description, record.config, record.devices, used_by)

@@ -46,7 +46,10 @@ async def show_server(request: ApiRequest) -> Response:
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
     config = render(request.node.settings.all())
-    return sync(info | {"config": config, "environment": _environment(request)}, etag=etag_of(config))
+    return sync(
+        info | {"config": config, "environment": _environment(request) | {"project": request.project}},
+        etag=etag_of(config),
+    )
 
 
 def _environment(request: ApiRequest) -> dict[str, Any]:

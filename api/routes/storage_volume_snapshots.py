@@ -16,6 +16,7 @@ from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.instances.snapshots import db as container_db
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import VOLUMES_FEATURE
 from lxdnode.node.storage import snapshots_db
 from lxdnode.node.storage.records import VolumeSnapshot as Record
 from lxdnode.node.store.tables import Tx, View
@@ -36,7 +37,9 @@ async def list_volume_snapshots(request: ApiRequest) -> Response:
     if request.recursion:
         content_type = find(request, view).content_type
         return sync([_render(name, snapshot, content_type) for name, snapshot in snapshots.items()])
-    return sync([url(request.arguments["pool"], request.arguments["type"], name) for name in snapshots])
+    return sync(
+        [url(request.arguments["pool"], request.arguments["type"], name, request.project) for name in snapshots]
+    )
 
 
 @blueprint.api_route("POST", _ALL, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)
@@ -84,7 +87,9 @@ async def rename_volume_snapshot(request: ApiRequest) -> Response:
         if member != request.node.member:
             return forward(request, member)
         pool, full_name = request.arguments["pool"], f"{request.arguments['name']}/{name}"
-        source = request.services.storage.copies.source(pool, full_name, volume_only=True)
+        source = request.services.storage.copies.source(
+            pool, request.project_for(VOLUMES_FEATURE), full_name, volume_only=True
+        )
         return await send_volume(request, pool, full_name, source, body.target)
     snapshots_db.rename(Tx(view.state), id, name, body.name)  # Dry run, for validation.
     rename = partial(request.services.storage.volumes.snapshots.rename, id, name, body.name)
@@ -119,13 +124,24 @@ def _operation(request: ApiRequest, member: int, verb: str, work: Callable[[str]
     if member != request.node.member:
         return forward(request, member)
     requestor, description = request.caller.author, f"{verb} storage volume snapshot"
-    resources = {"storage_volumes": [url(request.arguments["pool"], "custom", request.arguments["name"])]}
+    resources = {
+        "storage_volumes": [url(request.arguments["pool"], "custom", request.arguments["name"], request.project)]
+    }
 
     async def run(_operation: Operation) -> None:
         await work(requestor)
 
     create = request.node.operations.create
-    return operation(create(kind="task", description=description, resources=resources, run=run, requestor=requestor))
+    return operation(
+        create(
+            project=request.project,
+            kind="task",
+            description=description,
+            resources=resources,
+            run=run,
+            requestor=requestor,
+        )
+    )
 
 
 def _custom(request: ApiRequest, view: View) -> tuple[int, str]:
@@ -153,7 +169,9 @@ def _all(request: ApiRequest, view: View) -> list[Record]:
             created_at=snapshot.created_at,
             expires_at=snapshot.expires_at,
         )
-        for _id, snapshot in container_db.list_snapshots(view, view.get_by_name(CONTAINERS, volume.name)[0])
+        for _id, snapshot in container_db.list_snapshots(
+            view, view.get_by_name(CONTAINERS, volume.name, volume.project)[0]
+        )
     ]
 
 

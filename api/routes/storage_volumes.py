@@ -12,13 +12,15 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_volume, send_volume
 from lxdnode.api.types.storage import Volume, VolumePost, VolumePut, VolumeSource, VolumesPost, VolumeState, VolumeUsage
 from lxdnode.node.errors import Invalid, NodeError, NotFound, NotImplementedHere
+from lxdnode.node.images import db as image_db
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
 from lxdnode.node.storage import snapshots_db, volumes_db
-from lxdnode.node.storage.records import POOLS, PREFIX, Pool, to_driver_volume
+from lxdnode.node.storage.records import POOLS, Pool, to_driver_volume, volume_prefix
 from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import CopyTarget
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 blueprint = ApiBlueprint("storage_volumes", __name__)
 
@@ -27,7 +29,7 @@ blueprint = ApiBlueprint("storage_volumes", __name__)
 async def list_volumes(request: ApiRequest) -> Response:
     """List a pool's volumes on all members, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    return _list(request, _all(view, *view.get_by_name(POOLS, request.arguments["pool"])))
+    return _list(request, _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"])))
 
 
 @blueprint.api_route("GET", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", response=list[Volume])
@@ -36,7 +38,7 @@ async def list_volumes_of_type(request: ApiRequest) -> Response:
     kind = volumes_db.check_type(request.arguments["type"])
     view = await request.view()
     own = name_of(view, request.node.member)
-    volumes = _all(view, *view.get_by_name(POOLS, request.arguments["pool"]))
+    volumes = _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"]))
     return _list(request, [volume for volume in volumes if volume.type == kind and volume.location == own])
 
 
@@ -57,7 +59,7 @@ async def create_volume(request: ApiRequest) -> Response:
     if member not in (None, request.node.member):
         return forward(request, member)
     volumes_db.check_new(request.arguments.get("type", body.type), body.name)
-    fresh = _new_record(body, request.node.member)
+    fresh = _new_record(body, request.project_for(VOLUMES_FEATURE), request.node.member)
     if body.source.type not in ("", "copy", "migration"):
         raise Invalid(f"unknown source type {body.source.type}")
     if body.source.type != "migration" and not body.source.name:
@@ -74,26 +76,33 @@ async def create_volume(request: ApiRequest) -> Response:
     return receive_volume(request, body.source, target)
 
 
-def _new_record(body: VolumesPost, member: int) -> Record:
+def _new_record(body: VolumesPost, project: str, member: int) -> Record:
     return Record(
         name=body.name,
         member=member,
         description=body.description,
         config=body.config,
-        prefix=PREFIX,
+        project=project,
+        prefix=volume_prefix(project),
         content_type=volumes_db.check_content_type(body.content_type),
     )
 
 
 def _copy(request: ApiRequest, requested: VolumeSource, target: CopyTarget) -> Operation:
     copies, requestor = request.services.storage.copies, request.caller.author
-    source = copies.source(requested.pool or target.pool, requested.name, requested.volume_only)
+    project = request.project_for(VOLUMES_FEATURE, requested.project)
+    source = copies.source(requested.pool or target.pool, project, requested.name, requested.volume_only)
 
     async def run(_operation: Operation) -> None:
         await copies.copy(source, target)
 
     return request.node.operations.create(
-        kind="task", description="Copying storage volume", run=run, deferred_cancel=True, requestor=requestor
+        project=request.project,
+        kind="task",
+        description="Copying storage volume",
+        run=run,
+        deferred_cancel=True,
+        requestor=requestor,
     )
 
 
@@ -150,37 +159,58 @@ async def patch_volume(request: ApiRequest) -> Response:
     body=VolumePost,
 )
 async def rename_volume(request: ApiRequest) -> Response:
-    """Rename a custom volume, or start an operation that moves it to another pool or server."""
+    """Rename a custom volume, or start an operation that moves it to another pool, project or server."""
     body = await request.json(VolumePost)
     if request.arguments["type"] != "custom":
         raise Invalid(f"Renaming storage volumes of type {request.arguments['type']} is not allowed")
     pool = request.arguments["pool"]
     view = await request.view()
     member, id = locate(request, view, or_snapshot=body.migration)
+    project = request.project_for(VOLUMES_FEATURE)
     if member != request.node.member:
         return forward(request, member)
     if body.migration:
         if not body.name:
             raise Invalid('No name provided: set "name" in the request body')
         name = find(request, view).name
-        source = request.services.storage.copies.source(pool, name, body.volume_only)
+        source = request.services.storage.copies.source(pool, project, name, body.volume_only)
         return await send_volume(request, pool, name, source, body.target)
-    if body.pool and body.pool != pool:
-        view.get_by_name(POOLS, body.pool)
+    new_project = request.project_for(VOLUMES_FEATURE, get_project(view, body.project or request.project).name)
+    if (body.pool or pool, new_project) != (pool, project):
+        view.get_by_name(POOLS, body.pool or pool)
         volumes_db.check_new("custom", body.name)
-        return operation(_move(request, id, body))
+        return operation(_move(request, id, body.pool or pool, new_project, body.name))
+    if body.project not in ("", request.project):  # Both projects share the volume. Clients expect an operation.
+        return operation(_rename(request, id, body.name))
     await request.services.storage.volumes.rename(pool, id, body.name, request.caller.author)
-    return created(url(pool, "custom", body.name))
+    return created(url(pool, "custom", body.name, project))
 
 
-def _move(request: ApiRequest, id: str, body: VolumePost) -> Operation:
+def _rename(request: ApiRequest, id: str, name: str) -> Operation:
+    requestor = request.caller.author
+
+    async def run(_operation: Operation) -> None:
+        if name != request.arguments["name"]:
+            await request.services.storage.volumes.rename(request.arguments["pool"], id, name, requestor)
+
+    return request.node.operations.create(
+        project=request.project, kind="task", description="Moving storage volume", run=run, requestor=requestor
+    )
+
+
+def _move(request: ApiRequest, id: str, pool: str, project: str, name: str) -> Operation:
     copies, requestor = request.services.storage.copies, request.caller.author
 
     async def run(_operation: Operation) -> None:
-        await copies.move(id, body.pool, body.name, requestor)
+        await copies.move(id, pool, project, name, requestor)
 
     return request.node.operations.create(
-        kind="task", description="Moving storage volume", run=run, deferred_cancel=True, requestor=requestor
+        project=request.project,
+        kind="task",
+        description="Moving storage volume",
+        run=run,
+        deferred_cancel=True,
+        requestor=requestor,
     )
 
 
@@ -217,7 +247,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
 
     def change_root(tx: Tx) -> None:
         old = find(request, tx.peek)  # Use peek, because this scans all containers and only one should cause conflicts.
-        volumes_db.replace_root(tx, tx.get_by_name(POOLS, pool)[1], old.name, *content(old))
+        volumes_db.replace_root(tx, tx.get_by_name(POOLS, pool)[1], old.project, old.name, *content(old))
 
     if volume.kind == "container":
         await request.transact(change_root)
@@ -258,7 +288,11 @@ def locate(request: ApiRequest, view: View, *, or_snapshot: bool = False) -> tup
     name = name.partition("/")[0] if or_snapshot else name
     if kind == "container":
         raise NotFound
-    holders = volumes_db.ids_by_member(view, pool_id, name, kind)
+    project = request.project_for(VOLUMES_FEATURE) if kind == "custom" else DEFAULT_PROJECT
+    holders = volumes_db.ids_by_member(view, pool_id, project, name, kind)
+    holders = {
+        member: id for member, id in holders.items() if _is_visible(request, view, volumes_db.get(view, pool_id, id))
+    }
     if (target := request.target(view)) is not None:
         holders = {member: id for member, id in holders.items() if member == target}
     if not holders:
@@ -281,35 +315,56 @@ def find(request: ApiRequest, view: View) -> Record:
     else:
         candidates = volumes_db.root_volumes(view, pool.name)
     for volume in candidates:
-        if volume.name == name:
+        if volume.name == name and _is_visible(request, view, volume):
             return volume
     raise NotFound(f"Volume '{name}' not found")
 
 
-def _all(view: View, pool_id: str, pool: Pool) -> list[Volume]:
-    """Render all of a pool's volumes and their snapshots, sorted by type, name and member."""
+def _is_visible(request: ApiRequest, view: View, volume: Record) -> bool:
+    """Return whether the request's project has or inherits a volume."""
+    if volume.kind == "image":
+        return request.project_for(IMAGES_FEATURE) in image_db.projects_with(view, volume.name)
+    return volume.project == (request.project_for(VOLUMES_FEATURE) if volume.kind == "custom" else request.project)
+
+
+def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:
+    """Render the requested projects' volumes and snapshots in a pool, sorted by type, name and member."""
     volumes = list(volumes_db.root_volumes(view, pool.name))
     for id, _volume in volumes_db.all_volumes(view, pool_id):
         volumes += snapshots_db.volume_with_snapshots(view, pool_id, id)
-    rendered = [_render(view, pool.name, volume) for volume in volumes]
-    return sorted(rendered, key=lambda volume: (volume.type, volume.name, volume.location))
+    rendered = [
+        _render(view, pool.name, volume)
+        for volume in volumes
+        if request.all_projects or _is_visible(request, view, volume)
+    ]
+    return sorted(rendered, key=lambda volume: (volume.type, volume.name, volume.location, volume.project))
 
 
 def _render(view: View, pool: str, volume: Record) -> Volume:
     used_by, location = volumes_db.used_by(view, pool, volume), name_of(view, volume.member)
-    return Volume(volume.config, volume.description, volume.name, volume.kind, used_by, location, volume.content_type)
+    return Volume(
+        volume.config,
+        volume.description,
+        volume.name,
+        volume.kind,
+        used_by,
+        location,
+        volume.content_type,
+        volume.project,
+    )
 
 
 def _list(request: ApiRequest, volumes: list[Volume]) -> Response:
     if request.recursion:
         return sync(volumes)
-    return sync([url(request.arguments["pool"], volume.type, volume.name) for volume in volumes])
+    return sync([url(request.arguments["pool"], volume.type, volume.name, volume.project) for volume in volumes])
 
 
 def _etag(volume: Record) -> str:
     return etag_of([volume.name, volume.kind, volume.config])
 
 
-def url(pool: str, kind: str, name: str) -> str:
+def url(pool: str, kind: str, name: str, project: str) -> str:
     """Return the API URL of a volume, or of a volume snapshot (`NAME/SNAP`)."""
-    return f"/1.0/storage-pools/{quote(pool, safe='')}/volumes/{kind}/{quote(name).replace('/', '/snapshots/')}"
+    path = f"/1.0/storage-pools/{quote(pool, safe='')}/volumes/{kind}/{quote(name).replace('/', '/snapshots/')}"
+    return with_project(path, project)

@@ -15,7 +15,8 @@ class AliasName(msgspec.Struct):
 class Source(msgspec.Struct):
     """Source of a new image: container, snapshot, image (on another server) or url.
 
-    With no `type` and `mode` set to push, another server will upload the image.
+    With no `type` and `mode` set to push, another server will upload the image. `project` is the project of the
+    container, or of the image on the other server.
     """
 
     type: str = ""
@@ -28,6 +29,7 @@ class Source(msgspec.Struct):
     protocol: str = ""
     certificate: str = ""
     secret: str = ""
+    project: str = ""
 
 
 class ImagesPost(msgspec.Struct):
@@ -48,6 +50,7 @@ class ImageExportPost(msgspec.Struct):
     target: str = ""
     certificate: str = ""
     secret: str = ""
+    project: str = ""
 
 
 class ImagePut(msgspec.Struct):

@@ -20,6 +20,7 @@ class Source(msgspec.Struct, rename={"base_image": "base-image"}):
     protocol: str = ""
     secret: str = ""
     source: str = ""
+    project: str = ""
     container_only: bool = False
     instance_only: bool = False
     base_image: str = ""
@@ -74,14 +75,14 @@ class Target(msgspec.Struct):
 class ContainerPost(msgspec.Struct):
     """Request to rename, move or migrate a container.
 
-    `live` (the default) includes the state of running processes. `pool` moves it to another storage pool on this
-    server.
+    `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
     """
 
     name: str = ""
     migration: bool = False
     live: bool = True
     pool: str = ""
+    project: str = ""
     container_only: bool = False
     instance_only: bool = False
     target: Target | None = None
@@ -145,6 +146,7 @@ class Container(msgspec.Struct):
     status_code: int
     last_used_at: datetime
     location: str
+    project: str
     type: str = "container"
 
 

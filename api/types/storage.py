@@ -68,6 +68,7 @@ class VolumeSource(msgspec.Struct):
     secrets: dict[str, str] = {}
     volume_only: bool = False
     refresh: bool = False
+    project: str = ""
 
 
 class VolumesPost(msgspec.Struct):
@@ -82,10 +83,11 @@ class VolumesPost(msgspec.Struct):
 
 
 class VolumePost(msgspec.Struct):
-    """Request to rename a storage volume, move it to another pool, or migrate it."""
+    """Request to rename a storage volume, move it to another pool or project, or migrate it."""
 
     name: str = ""
     pool: str = ""
+    project: str = ""
     migration: bool = False
     volume_only: bool = False
     target: Target | None = None
@@ -109,6 +111,7 @@ class Volume(msgspec.Struct):
     used_by: list[str]
     location: str
     content_type: str
+    project: str
 
 
 class VolumeUsage(msgspec.Struct):

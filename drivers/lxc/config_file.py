@@ -108,6 +108,7 @@ class Configuration:
         console: Console log file.
         stopped: File in which the post-stop hook records a stop or reboot.
         stage: Directory for the staging mount.
+        hostname: Initial host name, or "" for `name`.
         idmap: ID map. Empty for a privileged container.
         idmapped: Whether the root file system is unshifted on disk and uses an ID-mapped mount.
         apparmor: AppArmor label, or "" without AppArmor.
@@ -122,6 +123,7 @@ class Configuration:
     console: Path
     stopped: Path
     stage: Path
+    hostname: str = ""
     idmap: IdMap = ()
     idmapped: bool = False
     readonly: bool = False
@@ -175,7 +177,7 @@ def _base(configuration: Configuration) -> Iterable[str]:
     container, monitor, pivot = cgroup_names(configuration.group)
     yield f"lxc.log.file = {configuration.lxc_log}"
     yield "lxc.log.level = warn"
-    yield f"lxc.uts.name = {configuration.name}"
+    yield f"lxc.uts.name = {configuration.hostname or configuration.name}"
     yield f"lxc.arch = {configuration.architecture}"
     yield "lxc.autodev = 1"
     yield "lxc.tty.max = 0"

@@ -1,11 +1,15 @@
-"""Dump, check and apply LXD preseeds. The order is configuration, networks, storage pools, profiles, clustering."""
+"""Dump, check and apply LXD preseeds. The order is configuration, networks, storage pools, projects, profiles,
+clustering.
+"""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.client import ApiError, Client
+from lxdnode.node.projects.records import with_project
 
 Preseed = dict[str, Any]
 _COMMON_FIELDS = {"name", "description", "config", "project", "used_by"}
@@ -25,16 +29,21 @@ _DUMPED_FIELDS = ("name", "description", "type", "driver", "config", "devices")
 
 
 def dump(client: Client) -> Preseed:
-    """Return the server's configuration, managed networks, storage pools and profiles as a preseed."""
-    preseed = {"config": _without_hidden(client.request("GET", "/1.0")["config"])}
-    return preseed | {
+    """Return the server's configuration, managed networks, storage pools, projects and profiles as a preseed."""
+    preseed: Preseed = {"config": _without_hidden(client.request("GET", "/1.0")["config"])}
+    preseed |= {
         section: [
             _dump_entry(item)
             for item in client.request("GET", f"/1.0/{section.replace('_', '-')}?recursion=1")
             if item.get("managed", True)
         ]
-        for section in ("networks", "storage_pools", "profiles")
+        for section in ("networks", "storage_pools", "projects", "profiles")
     }
+    for project in preseed["projects"]:
+        if project["name"] != "default" and is_true(project["config"].get("features.profiles")):
+            profiles = client.request("GET", f"/1.0/profiles?recursion=1&project={project['name']}")
+            preseed["profiles"] += [_dump_entry(item) | {"project": project["name"]} for item in profiles]
+    return preseed
 
 
 def _dump_entry(item: dict[str, Any]) -> dict[str, Any]:
@@ -59,6 +68,8 @@ def apply(client: Client, preseed: Preseed) -> None:
             _apply_object(client, "/1.0/networks", {"type": "bridge", **item}, undo)
         for item in preseed.get("storage_pools") or []:
             _apply_object(client, "/1.0/storage-pools", item, undo)
+        for item in preseed.get("projects") or []:
+            _apply_object(client, "/1.0/projects", item, undo)
         for item in preseed.get("profiles") or []:
             _apply_object(client, "/1.0/profiles", item, undo)
         _apply_cluster(client, preseed.get("cluster") or {})
@@ -92,18 +103,13 @@ def _entry_problems(section: str, item: object) -> Iterator[str]:
         return
     entry = f'entry "{item["name"]}" of section "{section}"'
     yield from _unknown_fields(entry, item, _ENTRY_FIELDS[section])
-    if (item.get("project") or "default") != "default":
-        yield f'{entry} is in project "{item["project"]}", but only "default" is supported'
+    if section != "profiles" and (item.get("project") or "default") != "default":
+        yield f'{entry} is in project "{item["project"]}", but only profiles belong to a project'
     config, devices = item.get("config") or {}, item.get("devices") or {}
     if not isinstance(devices, dict) or not all(isinstance(device, dict) for device in devices.values()):
         yield f'{entry} must have a map of maps as "devices"'
     if not isinstance(config, dict):
         yield f'{entry} must have a map as "config"'
-    elif section == "projects":
-        # LXD's dumps list the default project, with all features enabled.
-        is_unchanged = all(str(key).startswith("features.") and _text(value) == "true" for key, value in config.items())
-        if item["name"] != "default" or not is_unchanged:
-            yield f'{entry} is not supported: the only project is "default", and it has no settings'
 
 
 def _cluster_problems(section: dict[str, Any]) -> Iterator[str]:
@@ -136,15 +142,16 @@ def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[]
 
 
 def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: list[Callable[[], object]]) -> None:
-    """Create a network, pool or profile from a preseed entry, or merge the entry into an existing one."""
-    url = f"{collection}/{quote(item['name'], safe='')}"
+    """Create a network, pool, project or profile from a preseed entry, or merge the entry into an existing one."""
+    project = _text(item.get("project")) or "default"
+    url = with_project(f"{collection}/{quote(item['name'], safe='')}", project)
     wanted = {**item, "config": _texts(item.get("config"))}
     if "devices" in item:
         wanted["devices"] = {name: _texts(device) for name, device in (item["devices"] or {}).items()}
     if not client.exists(url):
         undo.append(lambda: client.request("DELETE", url))
         try:
-            client.request("POST", collection, wanted)
+            client.request("POST", with_project(collection, project), wanted)
         except ApiError:
             undo.pop()
             raise

@@ -11,7 +11,7 @@ from lxdnode.node.settings.db import change
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft.fsm.state import State
-from lxdnode.raft.fsm.transaction import Transaction
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, Transaction
 
 FIRST_MEMBER_ID = 1
 """Member ID of the server that creates a new database."""
@@ -20,6 +20,7 @@ FIRST_MEMBER_ID = 1
 def first_transaction(own: KeyPair, addresses: Mapping[str, str]) -> Transaction:
     """Return the first transaction of a new database. `addresses` holds the server's address settings to carry over."""
     tx = Tx(State())
+    tx.level = SCHEMA_VERSION
     member_db.first_member(
         tx,
         Member(

@@ -109,7 +109,9 @@ class ClusterLeave:
         This covers containers, custom volumes, orphaned volumes, and pools that cannot be scanned.
         """
         node, view = self._node, self._node.store.view()
-        container_names = [record.name for _id, record in view.all(CONTAINERS) if record.member == node.member]
+        container_names = [
+            record.qualified_name for _id, record in view.all(CONTAINERS) if record.member == node.member
+        ]
         storage = self._resources.storage
         if (
             node.local_state.get(_DEPARTURES, self._membership, _ResetIntent) is None

@@ -3,7 +3,7 @@
 This module only reads.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -26,10 +26,11 @@ from lxdnode.node.instances.backups.format import BackupInstance
 from lxdnode.node.instances.backups.import_policy import privileged_settings_of_container
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS, PREFIX, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
 from lxdnode.node.storage.records import Volume as Custom
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.raft import recovery
 from lxdnode.raft.storage.framing import CorruptionError
 
@@ -46,12 +47,14 @@ class OrphanMetadata:
         source: Description of where the metadata came from.
         id: ID of the container.
         volume: For a volume snapshot, the name of its custom volume.
+        project: For a volume snapshot, the project of its custom volume.
     """
 
     record: BackupInstance | Custom | VolumeSnapshot
     source: str
     id: str = ""
     volume: str = ""
+    project: str = DEFAULT_PROJECT
 
 
 @dataclass(frozen=True)
@@ -94,11 +97,17 @@ class PreviousDatabase:
         for owner, volume in volumes_db.all_volumes(self.view, self.view.get_by_name(POOLS, pool)[0]):
             snapshot = self.view.get(VOLUME_SNAPSHOTS, id, owner)
             if snapshot is not None and snapshot.phase == "created":
-                return OrphanMetadata(snapshot, f"{volume.name}/{snapshot.name}, as in {self.name}", volume=volume.name)
+                return OrphanMetadata(
+                    snapshot,
+                    f"{volume.name}/{snapshot.name}, as in {self.name}",
+                    volume=volume.name,
+                    project=volume.project,
+                )
         return None
 
     def _find_container(self, pool: str, name: str, snapshot: str = "") -> OrphanMetadata | None:
-        id, record = self.view.get_by_name(CONTAINERS, name)
+        project, name = split_qualified(name)
+        id, record = self.view.get_by_name(CONTAINERS, name, project)
         if record.pool != pool or not self._can_access(pool, record.member):
             return None
         instance = expand(self.view, id)
@@ -123,11 +132,19 @@ def previous_databases(directory: Path) -> Iterator[PreviousDatabase]:
 
 
 def recover_metadata(
-    pool: str, volume: Volume, path: Path, known: Sequence[PreviousDatabase], host: Range | None
+    pool: str,
+    volume: Volume,
+    path: Path,
+    known: Sequence[PreviousDatabase],
+    host: Range | None,
+    projects: Collection[str] = (DEFAULT_PROJECT,),
 ) -> OrphanMetadata:
     """Recover an orphaned volume's metadata from the first database that has it, or else from its files at `path`.
 
     This call blocks.
+
+    Args:
+        projects: The existing projects. A custom volume that has none of their prefixes goes to the default project.
 
     Raises:
         DriverError: A container volume has no valid rootfs, or no database knows a volume snapshot.
@@ -143,8 +160,10 @@ def recover_metadata(
     if volume.kind is Kind.CUSTOM:
         shifted = _detect_disk_idmap(path, host)
         config = dict.fromkeys(IDMAP_KEYS, shifted) if idmap.decode(shifted) else {}
-        name = volume.name.removeprefix(PREFIX) or volume.name
-        custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
+        project, _, name = volume.name.partition("_")
+        if not name or project not in projects:  # Volumes from the first release have no prefix.
+            project, name = DEFAULT_PROJECT, volume.name
+        custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name), project=project)
         return OrphanMetadata(custom, "without configuration")
     guessed = _infer_container(volume.name, path, host)
     # The default profile may be stale too, with privileges that were since removed.

@@ -22,11 +22,11 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations as container_name_reservations
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.backups.format import BackupInstance
-from lxdnode.node.instances.records import CONTAINERS, KIND, overlay
+from lxdnode.node.instances.records import CONTAINERS, KIND, find_qualified, overlay
 from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.members.db import name_of
-from lxdnode.node.profiles.records import KIND as PROFILE
+from lxdnode.node.projects.records import find_project, project_names, split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
@@ -158,12 +158,12 @@ class Orphans:
             if volumes
             else []
         )
-        done, host = [], self._containers.runner.range
+        done, host, projects = [], self._containers.runner.range, project_names(self._node.store.view())
         for orphan in volumes:
             try:
                 async with self._storage.driver(orphan.pool).mounted(orphan.volume) as path:
                     recovered = await trio.to_thread.run_sync(
-                        orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host
+                        orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, projects
                     )
                 await work(orphan, recovered)
                 done.append(OrphanResult(orphan.name, recovered.source))
@@ -180,24 +180,27 @@ class Orphans:
         if isinstance(recovered.record, Custom):
             pool_id, pool = tx.get_by_name(POOLS, orphan.pool)
             fresh = msgspec.structs.replace(recovered.record, member=self._node.member)
+            _check_project_exists(tx, fresh.project)
             id = volumes_db.reserve(tx, pool_id, pool, fresh)
             volumes_db.mark_created(tx, pool_id, id)
             return id
         if isinstance(recovered.record, VolumeSnapshot):
-            return self._write_snapshot(tx, orphan, recovered.volume, recovered.record)
-        saved = _adapt_to_cluster(tx, recovered.record, orphan.pool)
+            return self._write_snapshot(tx, orphan, recovered.project, recovered.volume, recovered.record)
+        project, name = split_qualified(orphan.volume.name)
+        _check_project_exists(tx, project)
+        saved = _adapt_to_cluster(tx, project, recovered.record, orphan.pool)
         if orphan.volume.kind is Kind.SNAPSHOT:
             id = self._parent_container_id(tx, orphan)
-            snapshot_db.add(tx, id, importer.snapshot_from_backup(tx, saved))
+            snapshot_db.add(tx, id, importer.snapshot_from_backup(tx, project, saved))
             return id
         _check_name(tx, orphan)
         id = recovered.id if recovered.id and tx.get(CONTAINERS, recovered.id) is None else str(uuid.uuid4())
-        instance_db.reserve(tx, id, importer.spec_from_backup(saved.name, saved, ""), self._containers.host, "")
+        instance_db.reserve(tx, id, importer.spec_from_backup(project, name, saved, ""), self._containers.host, "")
         instance_db.mark_created(tx, id)
         return id
 
-    def _write_snapshot(self, tx: Tx, orphan: _Orphan, volume: str, snapshot: VolumeSnapshot) -> str:
-        id = volumes_db.find(tx, {"pool": orphan.pool, "source": volume}, self._node.member)
+    def _write_snapshot(self, tx: Tx, orphan: _Orphan, project: str, volume: str, snapshot: VolumeSnapshot) -> str:
+        id = volumes_db.find(tx, project, {"pool": orphan.pool, "source": volume}, self._node.member)
         if id is None:
             raise NodeError(f"there is no volume {volume} on this pool")
         check_name_available(tx, id, snapshot.name)
@@ -211,7 +214,7 @@ class Orphans:
             NodeError: This member has no such container in the snapshot's pool.
         """
         name = orphan.volume.name.partition("/")[0]
-        id = tx.find(KIND, name)
+        id = find_qualified(tx, name)
         record = tx.get(CONTAINERS, id) if id else None
         if id is None or record is None or (record.member, record.pool) != (self._node.member, orphan.pool):
             raise NodeError(f"there is no container {name} on this pool")
@@ -230,18 +233,23 @@ def _check_not_reserved(view: View, orphan: _Orphan) -> None:
 
 def _check_name(tx: Tx, orphan: _Orphan) -> None:
     """Raise NodeError if an existing container has the same name as an orphaned one."""
-    name = orphan.volume.name
-    if tx.find(KIND, name) is not None:
-        member = name_of(tx, instance_db.owner(tx, name))
+    project, name = split_qualified(orphan.volume.name)
+    if tx.find(KIND, name, project) is not None:
+        member = name_of(tx, instance_db.owner(tx, project, name))
         raise NodeError(
             f"a container {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
             f"adopt this volume, or delete this volume (lxd-node forget {orphan.name})"
         )
 
 
-def _adapt_to_cluster(tx: Tx, saved: BackupInstance, pool: str) -> BackupInstance:
+def _check_project_exists(view: View, project: str) -> None:
+    if find_project(view, project) is None:
+        raise NodeError(f'its project does not exist: run "lxc project create {project}", then adopt this volume')
+
+
+def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str) -> BackupInstance:
     """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
-    names = [name for name in saved.profiles if tx.find(PROFILE, name) is not None]
-    existing = [profile for _, profile in find_profiles_for_create(tx, names)]
+    names = [name for name in saved.profiles if profile_ids(tx, project, [name])]
+    existing = [profile for _, profile in find_profiles_for_create(tx, project, names)]
     devices = snapshot_db.with_root_pool(saved.devices, overlay(existing, {}, saved.devices)[1], pool)
     return msgspec.structs.replace(saved, profiles=names, devices=devices)

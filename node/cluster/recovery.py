@@ -16,10 +16,11 @@ from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
-from lxdnode.node.images.records import IMAGES
+from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, SERVING, Member
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, PASSWORD
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS
@@ -324,10 +325,11 @@ def _read(backup: bytes) -> Contents:
 def _inventory(view: View) -> Iterator[tuple[str, int | None]]:
     """Yield (description, member ID) for each object with data outside the database. The ID is None for images."""
     for _, container in view.all(CONTAINERS):
-        yield f"container {container.name} of {member_db.name_of(view, container.member)}", container.member
+        yield f"container {container.qualified_name} of {member_db.name_of(view, container.member)}", container.member
     for pool_id, pool in view.all(POOLS):
         for _, volume in view.all(VOLUMES, pool_id):
             if volume.kind == "custom":
-                yield f"volume {pool.name}/{volume.name} of {member_db.name_of(view, volume.member)}", volume.member
-    for fingerprint, _ in view.all(IMAGES):
+                name = qualify(volume.project, volume.name)
+                yield f"volume {pool.name}/{name} of {member_db.name_of(view, volume.member)}", volume.member
+    for fingerprint in image_db.all_fingerprints(view):
         yield f"image {fingerprint[:12]}", None

@@ -11,7 +11,6 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
-from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances import db as container_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.instances.snapshots import db as snapshot_db
@@ -301,7 +300,7 @@ def _container_deletions(view: View, number: int) -> Iterator[TxFunction]:
 
 
 def _image_deletions(view: View, number: int) -> Iterator[TxFunction]:
-    for fingerprint, _image in view.all(IMAGES):
+    for fingerprint in image_db.all_fingerprints(view):
         if number in image_db.member_ids(view, fingerprint):
             yield partial(image_db.drop_removed_member, fingerprint=fingerprint, member=number)
 

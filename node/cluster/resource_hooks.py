@@ -15,10 +15,11 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.projects.records import project_names
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.storage.records import NOUN, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.raft.node import RaftNode
 
 
@@ -64,11 +65,12 @@ class ResourceManagers:
             self.storage.delete_volume_records(tx, own)
 
     def check_empty(self, view: View, own: int) -> None:
-        """Raise Invalid if a joining server has containers, images or custom volumes, whose records would be lost."""
+        """Raise Invalid if a joining server has containers, images, volumes or projects, which would be lost."""
         by_kind = {
-            "containers": [record.name for _id, record in view.all(CONTAINERS)],
+            "containers": [record.qualified_name for _id, record in view.all(CONTAINERS)],
             "images": self.images.fingerprints(view),
             "custom volumes": self.storage.custom_volumes(view, own),
+            "projects": [name for name in project_names(view) if name != DEFAULT_PROJECT],
         }
         if kept := [f"{kind}: {', '.join(names)}" for kind, names in by_kind.items() if names]:
             raise Invalid(f"This server still has {' and '.join(kept)}. Delete them, then join")

@@ -12,10 +12,11 @@ import msgspec
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.projects.records import project_of_url, with_project
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.storage.records import Volume, name_index
-from lxdnode.node.store.tables import COMMIT_MARKERS, NAMES, Name, View, names_group
+from lxdnode.node.store.tables import COMMIT_MARKERS, DEFAULT_PROJECT, NAMES, Name, View, names_group
 from lxdnode.raft.fsm.transaction import Put, Transaction
 from lxdnode.raft.history import files as history_files
 from lxdnode.raft.history.files import Chunk, HistoryEntry
@@ -31,6 +32,7 @@ _NAME_KINDS = {
     "containers/([^/]+)": "container",
     "containers/([^/]+)/snapshots/([^/]+)": "snapshot",
     "profiles/([^/]+)": "profile",
+    "projects/([^/]+)": "project",
     "networks/([^/]+)": "network",
     "storage-pools/([^/]+)": "pool",
     "cluster/members/([^/]+)": "member",
@@ -108,8 +110,10 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
     """
     since, since_at = _parse_bound("since", values.get("since", ""))
     until, until_at = _parse_bound("until", values.get("until", ""))
-    object = _canonical(values.get("object", "").rstrip("/"))
-    names = _names_of(object, view)
+    url = values.get("object", "")
+    path = _canonical(url.partition("?")[0].rstrip("/"))
+    project = DEFAULT_PROJECT if path.startswith("/1.0/projects/") else project_of_url(url)
+    object, names = with_project(path, project), _names_of(path, view)
     limit = values.get("limit", "") or str(MAX_ENTRIES)
     if not limit.isdecimal() or not 0 < int(limit) <= MAX_ENTRIES:
         raise Invalid(f"limit '{limit}' is not a number from 1 to {MAX_ENTRIES}")
@@ -122,8 +126,8 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
         values.get("author", ""),
         int(limit),
         bool(values.get("since")),
-        frozenset(filter(None, (view.find(*name) for name in names))),
-        frozenset((NAMES.name, names_group(kind), name) for kind, name in names),
+        frozenset(filter(None, (view.find(*name, project) for name in names))),
+        frozenset((NAMES.name, names_group(kind, project), name) for kind, name in names),
     )
 
 
@@ -236,7 +240,13 @@ def _concerns(transaction: Transaction, query: HistoryQuery) -> bool:
         if (write.table, write.group, write.name) in query.names:
             return True
     paths = [transaction.request.partition(" ")[2], *(event.source for event in transaction.events)]
-    return object.startswith("/") and any(f"{_canonical(path)}/".startswith(f"{object}/") for path in paths)
+    return object.startswith("/") and any(_is_below(_canonical(path), object) for path in paths)
+
+
+def _is_below(url: str, parent: str) -> bool:
+    """Return whether a URL is `parent` or a part of it, in the same project."""
+    (path, _, query), (parent_path, _, parent_query) = url.partition("?"), parent.partition("?")
+    return query == parent_query and f"{path}/".startswith(f"{parent_path}/")
 
 
 def _canonical(url: str) -> str:

@@ -12,7 +12,8 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.images import db
 from lxdnode.node.images.downloads import DownloadOptions, Downloads, ProgressCallback
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import USES, ImageUse
+from lxdnode.node.images.records import USES, ImageUse, image_group
+from lxdnode.node.projects.records import project_names
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode
@@ -26,21 +27,25 @@ _DAY = 24 * _HOUR
 _UPDATES, _EXPIRY = "images.auto_update_interval", "images.remote_cache_expiry"
 
 
-def expired(view: View, days: int, now: float) -> Iterator[str]:
+def expired(view: View, project: str, days: int, now: float) -> Iterator[str]:
     """Yield the fingerprints of the cached images that have not been used for `days` days.
 
     With `days` 0, no image expires. `now` is a Unix timestamp.
     """
-    return (fingerprint for fingerprint, _image in db.all_images(view) if _is_expired(view, fingerprint, days, now))
+    return (
+        fingerprint
+        for fingerprint, _image in db.all_images(view, project)
+        if _is_expired(view, project, fingerprint, days, now)
+    )
 
 
-def _is_expired(view: View, fingerprint: str, days: int, now: float) -> bool:
-    image = db.find(view, fingerprint)[1]
-    used = (view.get(USES, fingerprint) or ImageUse()).last_used_at or image.uploaded_at
+def _is_expired(view: View, project: str, fingerprint: str, days: int, now: float) -> bool:
+    image = db.find(view, project, fingerprint)[1]
+    used = (view.get(USES, fingerprint, image_group(project)) or ImageUse()).last_used_at or image.uploaded_at
     return image.cached and days > 0 and used + days * _DAY <= now
 
 
-def _mark_deleting_if_expired(tx: Tx, fingerprint: str, days: int) -> bool:
+def _mark_deleting_if_expired(tx: Tx, project: str, fingerprint: str, days: int) -> bool:
     """Mark an image for deletion if it is still expired, and return whether it was.
 
     It may have been used or made permanent since the scan.
@@ -48,8 +53,8 @@ def _mark_deleting_if_expired(tx: Tx, fingerprint: str, days: int) -> bool:
     Raises:
         NotFound: The image no longer exists.
     """
-    if is_due := _is_expired(tx, fingerprint, days, time.time()):
-        db.mark_deleting(tx, fingerprint)
+    if is_due := _is_expired(tx, project, fingerprint, days, time.time()):
+        db.mark_deleting(tx, project, fingerprint)
     return is_due
 
 
@@ -60,28 +65,31 @@ class ImageUpdater:
         self._node = node
         self._images = images
         self._downloads = downloads
-        self._busy_servers: set[str] = set()
-        """The servers that are currently being checked for newer images."""
+        self._busy_servers: set[tuple[str, str]] = set()
+        """The (project, server) pairs that are currently being checked for newer images."""
 
-    async def refresh(self, fingerprint: str, requestor: str, report: ProgressCallback) -> bool:
+    async def refresh(self, project: str, fingerprint: str, requestor: str, report: ProgressCallback) -> bool:
         """Replace an image with the newest one from its update source, and return whether there was a newer one.
 
         Raises:
             NotFound: The image has no update source.
             NodeError: The refresh failed.
         """
-        fingerprint, image = db.find(self._node.store.view(), fingerprint)
+        fingerprint, image = db.find(self._node.store.view(), project, fingerprint)
         if image.update_source is None:
             raise NotFound(f"Image source not found: '{fingerprint[:12]}' has no update source")
         options = DownloadOptions(
             auto_update=image.auto_update,
             cached=image.cached,
-            check=lambda: db.check_auto_update_unchanged(self._node.store.view(), fingerprint, image.auto_update),
+            project=project,
+            check=lambda: db.check_auto_update_unchanged(
+                self._node.store.view(), project, fingerprint, image.auto_update
+            ),
         )
         new = await self._downloads.get(image.update_source, requestor, report, options)
         if new == fingerprint:
             return False
-        await self._images.supersede(fingerprint, new, image.auto_update, requestor)
+        await self._images.supersede(project, fingerprint, new, image.auto_update, requestor)
         return True
 
     async def run(self, raft: RaftNode) -> None:
@@ -90,45 +98,49 @@ class ImageUpdater:
         Updates run immediately and then every `images.auto_update_interval` hours. Expiry runs once a day and whenever
         `images.remote_cache_expiry` changes.
         """
-        settings = self._node.settings
-        updated, last_expiry, days = -float("inf"), trio.current_time(), settings.number(_EXPIRY)
+        updated: dict[str, float] = {}
+        expiry_runs: dict[str, tuple[float, int]] = {}
         async with trio.open_nursery() as nursery:
             while True:
                 await raft.wait_until_leader()
                 await trio.sleep(_POLL_INTERVAL)
-                interval, now = settings.number(_UPDATES) * _HOUR, trio.current_time()
-                if interval > 0 and now >= updated + interval:
-                    updated = now
-                    self._update_all(nursery)
-                if now >= last_expiry + _DAY or settings.number(_EXPIRY) != days:
-                    last_expiry, days = now, settings.number(_EXPIRY)
-                    await self._expire(days)
+                for project in project_names(self._node.store.view()):
+                    interval, days = (int(self._node.settings.in_project(project, key)) for key in (_UPDATES, _EXPIRY))
+                    now = trio.current_time()
+                    if interval > 0 and now >= updated.get(project, -float("inf")) + interval * _HOUR:
+                        updated[project] = now
+                        self._update_all(project, nursery)
+                    last_expiry, last_days = expiry_runs.setdefault(project, (now, days))
+                    if now >= last_expiry + _DAY or days != last_days:
+                        expiry_runs[project] = now, days
+                        await self._expire(project, days)
 
-    def _update_all(self, nursery: trio.Nursery) -> None:
-        """Start updating all images that have auto-update enabled.
+    def _update_all(self, project: str, nursery: trio.Nursery) -> None:
+        """Start updating all images of a project that have auto-update enabled.
 
         Each image server gets its own task, so that a slow server delays only its own images.
         """
         images: dict[str, list[str]] = {}
-        for fingerprint, image in db.all_images(self._node.store.view()):
+        for fingerprint, image in db.all_images(self._node.store.view(), project):
             if image.auto_update and image.update_source is not None:
                 images.setdefault(image.update_source.server, []).append(fingerprint)
-        for server in images.keys() - self._busy_servers:
-            nursery.start_soon(self._update_from, server, images[server])
+        for server, fingerprints in images.items():
+            if (project, server) not in self._busy_servers:
+                nursery.start_soon(self._update_from, project, server, fingerprints)
 
-    async def _update_from(self, server: str, fingerprints: list[str]) -> None:
-        self._busy_servers.add(server)
+    async def _update_from(self, project: str, server: str, fingerprints: list[str]) -> None:
+        self._busy_servers.add((project, server))
         try:
             for fingerprint in fingerprints:
-                await self._update(fingerprint, server)
+                await self._update(project, fingerprint, server)
         finally:
-            self._busy_servers.discard(server)
+            self._busy_servers.discard((project, server))
 
-    async def _update(self, fingerprint: str, server: str) -> None:
+    async def _update(self, project: str, fingerprint: str, server: str) -> None:
         try:
             # It may have changed while other images were updated.
-            db.check_auto_update_unchanged(self._node.store.view(), fingerprint, auto_update=True)
-            if await self.refresh(fingerprint, self._requestor, lambda _text: None):
+            db.check_auto_update_unchanged(self._node.store.view(), project, fingerprint, auto_update=True)
+            if await self.refresh(project, fingerprint, self._requestor, lambda _text: None):
                 logger.info("image updated", old=fingerprint, server=server)
         except Exception as error:
             # No remote or disk error may prevent the other images from being updated.
@@ -136,10 +148,10 @@ class ImageUpdater:
                 "failed to update image", fingerprint=fingerprint, error=repr(error), exc_info=_is_unexpected(error)
             )
 
-    async def _expire(self, days: int) -> None:
-        for fingerprint in list(expired(self._node.store.view(), days, time.time())):
+    async def _expire(self, project: str, days: int) -> None:
+        for fingerprint in list(expired(self._node.store.view(), project, days, time.time())):
             try:
-                rule = partial(_mark_deleting_if_expired, fingerprint=fingerprint, days=days)
+                rule = partial(_mark_deleting_if_expired, project=project, fingerprint=fingerprint, days=days)
                 request = f"delete image {fingerprint[:12]}"
                 if await self._node.store.transact(rule, requestor=self._requestor, request=request):
                     await self._images.reconcile(fingerprint)

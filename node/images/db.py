@@ -10,9 +10,20 @@ import msgspec
 
 from lxdnode.drivers.images import compressors
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
-from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, ImageUse
+from lxdnode.node.images.records import (
+    ALIAS_KIND,
+    ALIASES,
+    IMAGES,
+    PLACEMENTS,
+    USES,
+    Alias,
+    Image,
+    ImageUse,
+    image_group,
+)
+from lxdnode.node.projects.records import IMAGES_FEATURE, check_has_feature, qualify
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.tables import Marker, Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LAST_USED_RESOLUTION = 60.0
 """Resolution of an image's last-used time in seconds, so that creating many containers does not write it each time."""
@@ -31,20 +42,20 @@ def check_compressor(name: str) -> None:
         raise Invalid(f'Invalid compression algorithm "{name}"') from None
 
 
-def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Image]:
+def find(view: View, project: str, prefix: str, *, public_only: bool = False) -> tuple[str, Image]:
     """Return (fingerprint, record) of the image with the given fingerprint prefix.
 
     Raises:
         NotFound: No image matches.
         NodeError: More than one image matches.
     """
-    exact = view.get(IMAGES, prefix) if len(prefix) == 64 else None
+    exact = view.get(IMAGES, prefix, image_group(project)) if len(prefix) == 64 else None
     if exact is not None:
         matches = [(prefix, exact)]
     elif _FINGERPRINT.fullmatch(prefix):
         matches = [
             (image_fingerprint, image)
-            for image_fingerprint, image in view.all(IMAGES)
+            for image_fingerprint, image in view.all(IMAGES, image_group(project))
             if image_fingerprint.startswith(prefix)
         ]
     else:
@@ -57,15 +68,48 @@ def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Im
     return matches[0]
 
 
-def all_images(view: View, *, public_only: bool = False) -> list[tuple[str, Image]]:
+def all_images(view: View, project: str, *, public_only: bool = False) -> list[tuple[str, Image]]:
     """Return (fingerprint, record) for every image that is not being deleted, sorted by fingerprint."""
-    matches = view.all(IMAGES)
+    matches = view.all(IMAGES, image_group(project))
     return [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
 
 
-def aliases(view: View, fingerprint: str) -> list[Alias]:
+def projects_with(view: View, fingerprint: str) -> list[str]:
+    """Return the projects that have an image, and so need its files."""
+    record = view.get(IMAGES, fingerprint)
+    others = view.users(_files_reference(fingerprint))
+    return [DEFAULT_PROJECT, *others] if record is not None and record.phase == "created" else others
+
+
+def _files_reference(fingerprint: str) -> str:
+    """Return the reference target whose users are the projects, other than the default one, that have an image."""
+    return f"image-files:{fingerprint}"
+
+
+def find_in_any_project(view: View, fingerprint: str) -> Image:
+    """Return one of an image's records, for the fields that describe its files.
+
+    Raises:
+        NotFound: No project has the image.
+    """
+    return find(view, next(iter(projects_with(view, fingerprint)), DEFAULT_PROJECT), fingerprint)[1]
+
+
+def all_fingerprints(view: View) -> list[str]:
+    """Return the sorted fingerprints of the images in all projects, including those that are being deleted."""
+    groups = ("", *view.state.groups(IMAGES.name))
+    return sorted({fingerprint for group in groups for fingerprint in view.raw_records(IMAGES.name, group)})
+
+
+def is_deleted(view: View, fingerprint: str) -> bool:
+    """Return whether the last project has deleted an image, but some members may still have its files."""
+    record = view.get(IMAGES, fingerprint)
+    return record is not None and record.phase == "deleting"
+
+
+def aliases(view: View, project: str, fingerprint: str) -> list[Alias]:
     """Return an image's aliases, sorted by name."""
-    ids = (user.partition(":")[2] for user in view.users(IMAGES.reference(fingerprint)))
+    ids = (user.partition(":")[2] for user in view.users(IMAGES.reference(qualify(project, fingerprint))))
     aliases = [alias for id in ids if (alias := view.get(ALIASES, id)) is not None]
     return sorted(aliases, key=lambda alias: alias.name)
 
@@ -83,7 +127,7 @@ def check_size(image: Image) -> None:
         )
 
 
-def add(tx: Tx, fingerprint: str, image: Image, member: int) -> None:
+def add(tx: Tx, project: str, fingerprint: str, image: Image, member: int) -> None:
     """Insert an image record, and record that a member has the image's files.
 
     An image that is being deleted is revived.
@@ -91,11 +135,25 @@ def add(tx: Tx, fingerprint: str, image: Image, member: int) -> None:
     Raises:
         AlreadyExists: The image already exists.
     """
-    known = tx.get(IMAGES, fingerprint)
-    if known is not None and known.phase == "created":
+    check_has_feature(tx, project, IMAGES_FEATURE)
+    if project in projects_with(tx, fingerprint):
         raise AlreadyExists("Image with same fingerprint already exists")
-    tx.put(IMAGES, fingerprint, image)
+    check_same_files(tx, fingerprint, image)
+    if project != DEFAULT_PROJECT:
+        if is_deleted(tx, fingerprint):
+            tx.delete(IMAGES, fingerprint)
+        tx.add_reference(_files_reference(fingerprint), project)
+    tx.put(IMAGES, fingerprint, image, image_group(project))
     add_placement(tx, fingerprint, member)
+
+
+def check_same_files(view: View, fingerprint: str, image: Image) -> None:
+    """Raise NodeError if a new image would replace the shared files of another project's image with different ones.
+
+    A split image has the same fingerprint as the concatenation of its two files.
+    """
+    if projects_with(view, fingerprint) and find_in_any_project(view, fingerprint).split != image.split:
+        raise NodeError(f"Image {fingerprint[:12]} is already stored as {'one file' if image.split else 'two files'}")
 
 
 def add_placement(tx: Tx, fingerprint: str, member: int) -> None:
@@ -104,7 +162,7 @@ def add_placement(tx: Tx, fingerprint: str, member: int) -> None:
     Raises:
         NotFound: The image has been deleted.
     """
-    if tx.get(IMAGES, fingerprint) is None:
+    if tx.get(IMAGES, fingerprint) is None and not projects_with(tx, fingerprint):
         raise NotFound(f"Image '{fingerprint}' not found")
     tx.put(PLACEMENTS, str(member), Marker(), fingerprint)
 
@@ -116,26 +174,28 @@ def remove_placement(tx: Tx, fingerprint: str, member: int) -> None:
     """
     if tx.get(PLACEMENTS, str(member), fingerprint) is not None:
         tx.delete(PLACEMENTS, str(member), fingerprint)
-    image = tx.get(IMAGES, fingerprint)
-    if image is not None and image.phase == "deleting" and not tx.raw_records(PLACEMENTS.name, fingerprint):
+    if is_deleted(tx, fingerprint) and not tx.raw_records(PLACEMENTS.name, fingerprint):
         tx.delete(IMAGES, fingerprint)
 
 
 def drop_removed_member(tx: Tx, fingerprint: str, member: int) -> None:
     """Record that a removed member's copy of an image is gone, and delete the image if no copy remains."""
     remove_placement(tx, fingerprint, member)
-    if not member_ids(tx, fingerprint) and tx.get(IMAGES, fingerprint) is not None:
-        mark_deleting(tx, fingerprint)
+    if not member_ids(tx, fingerprint):
+        for project in projects_with(tx, fingerprint):
+            mark_deleting(tx, project, fingerprint)
 
 
-def replace(tx: Tx, prefix: str, *, public: bool, auto_update: bool, properties: Mapping[str, str]) -> None:
+def replace(
+    tx: Tx, project: str, prefix: str, *, public: bool, auto_update: bool, properties: Mapping[str, str]
+) -> None:
     """Replace an image's editable fields: `public`, `auto_update` and the properties."""
     if "" in properties:
         raise Invalid("Image property names must not be empty")
-    fingerprint, image = find(tx, prefix)
+    fingerprint, image = find(tx, project, prefix)
     changed = msgspec.structs.replace(image, public=public, auto_update=auto_update, properties=dict(properties))
     if changed != image:
-        tx.put(IMAGES, fingerprint, changed)
+        tx.put(IMAGES, fingerprint, changed, image_group(project))
 
 
 class Amendment(TypedDict):
@@ -147,13 +207,13 @@ class Amendment(TypedDict):
     properties: Mapping[str, str]
 
 
-def amend(tx: Tx, fingerprint: str, **options: Unpack[Amendment]) -> None:
+def amend(tx: Tx, project: str, fingerprint: str, **options: Unpack[Amendment]) -> None:
     """Apply the options of a copy request to an image. `auto_update` is ignored if it has no update source.
 
     Raises:
         NotFound: The image does not exist.
     """
-    fingerprint, image = find(tx, fingerprint)
+    fingerprint, image = find(tx, project, fingerprint)
     changed = msgspec.structs.replace(
         image,
         filename=options["filename"] or image.filename,
@@ -163,11 +223,11 @@ def amend(tx: Tx, fingerprint: str, **options: Unpack[Amendment]) -> None:
     )
     if changed != image:
         check_size(changed)
-        tx.put(IMAGES, fingerprint, changed)
+        tx.put(IMAGES, fingerprint, changed, image_group(project))
 
 
 def update_existing(
-    tx: Tx, fingerprint: str, wanted: Callable[[Image], Image], server: str, *, updated: bool = False
+    tx: Tx, project: str, fingerprint: str, wanted: Callable[[Image], Image], server: str, *, updated: bool = False
 ) -> None:
     """Update the record of an image that a client asked to copy from `server` but that already exists.
 
@@ -181,24 +241,24 @@ def update_existing(
     Raises:
         NodeError: The image is or would be auto-updated from a different server.
     """
-    image = tx.get(IMAGES, fingerprint)
+    image = tx.get(IMAGES, fingerprint, image_group(project))
     if image is None or image.phase != "created":
         return
-    if image.cached and not aliases(tx, fingerprint):
-        tx.put(IMAGES, fingerprint, wanted(image))
+    if image.cached and not aliases(tx, project, fingerprint):
+        tx.put(IMAGES, fingerprint, wanted(image), image_group(project))
     elif image.auto_update or updated:
         _check_server(fingerprint, image, server)
     elif image.update_source is not None and image.update_source.server != server:
-        tx.put(IMAGES, fingerprint, msgspec.structs.replace(image, update_source=None))
+        tx.put(IMAGES, fingerprint, msgspec.structs.replace(image, update_source=None), image_group(project))
 
 
-def check_already_public(view: View, fingerprint: str) -> None:
+def check_already_public(view: View, project: str, fingerprint: str) -> None:
     """Raise NodeError if a copy request would make an existing private image public.
 
     A remote server could choose which one: it can list an image that it does not have, and clients pass on its
     fingerprints.
     """
-    if not find(view, fingerprint)[1].public:
+    if not find(view, project, fingerprint)[1].public:
         raise NodeError(
             f"Image {fingerprint[:12]} already exists and is private: to make it public, use lxc image edit"
         )
@@ -214,126 +274,130 @@ def _check_server(fingerprint: str, image: Image, server: str) -> None:
         )
 
 
-def is_use_recent(view: View, fingerprint: str) -> bool:
+def is_use_recent(view: View, project: str, fingerprint: str) -> bool:
     """Return whether an image's recorded last-used time is recent enough to need no update."""
-    return time.time() - (view.get(USES, fingerprint) or ImageUse()).last_used_at < _LAST_USED_RESOLUTION
+    return (
+        time.time() - (view.get(USES, fingerprint, image_group(project)) or ImageUse()).last_used_at
+        < _LAST_USED_RESOLUTION
+    )
 
 
-def record_use(tx: Tx, fingerprint: str) -> None:
+def record_use(tx: Tx, project: str, fingerprint: str) -> None:
     """Set an image's last-used time to now, unless it is already recent."""
-    if not is_use_recent(tx, fingerprint) and tx.get(IMAGES, fingerprint) is not None:
-        tx.put(USES, fingerprint, ImageUse(last_used_at=time.time()))
+    if not is_use_recent(tx, project, fingerprint) and tx.get(IMAGES, fingerprint, image_group(project)) is not None:
+        tx.put(USES, fingerprint, ImageUse(last_used_at=time.time()), image_group(project))
 
 
-def mark_deleting(tx: Tx, prefix: str) -> str:
-    """Delete an image's aliases, mark the image for deletion, and return its fingerprint.
+def mark_deleting(tx: Tx, project: str, prefix: str) -> str:
+    """Delete an image and its aliases from a project, and return its fingerprint.
 
-    Each member that has its files then removes them.
+    If no other project has the image, it is marked for deletion, and each member that has its files then removes them.
     """
-    fingerprint, image = find(tx, prefix)
-    for alias in aliases(tx, fingerprint):
-        remove_alias(tx, alias.name)
-    if tx.get(USES, fingerprint) is not None:
-        tx.delete(USES, fingerprint)
-    if tx.raw_records(PLACEMENTS.name, fingerprint):
+    fingerprint, image = find(tx, project, prefix)
+    for alias in aliases(tx, project, fingerprint):
+        remove_alias(tx, project, alias.name)
+    if tx.get(USES, fingerprint, image_group(project)) is not None:
+        tx.delete(USES, fingerprint, image_group(project))
+    tx.delete(IMAGES, fingerprint, image_group(project))
+    if project != DEFAULT_PROJECT:
+        tx.remove_reference(_files_reference(fingerprint), project)
+    if not projects_with(tx, fingerprint) and tx.raw_records(PLACEMENTS.name, fingerprint):
         tx.put(IMAGES, fingerprint, msgspec.structs.replace(image, phase="deleting"))
-    else:
-        tx.delete(IMAGES, fingerprint)
     return fingerprint
 
 
-def check_auto_update_unchanged(view: View, fingerprint: str, auto_update: bool) -> None:
+def check_auto_update_unchanged(view: View, project: str, fingerprint: str, auto_update: bool) -> None:
     """Check that an image's `auto_update` has not changed since its refresh began.
 
     Raises:
         NodeError: It has changed.
         NotFound: The image no longer exists.
     """
-    if find(view, fingerprint)[1].auto_update != auto_update:
+    if find(view, project, fingerprint)[1].auto_update != auto_update:
         raise NodeError(f"Image {fingerprint[:12]} was not refreshed: its auto_update was changed during the refresh")
 
 
-def supersede(tx: Tx, old: str, new: str, auto_update: bool) -> None:
+def supersede(tx: Tx, project: str, old: str, new: str, auto_update: bool) -> None:
     """Delete an image in favour of a newer one, which takes over its aliases and last-used time.
 
     Raises:
         NodeError: The old image's auto-update setting no longer equals `auto_update`, or the new image's update source
             is a different server, which would then control the aliases.
     """
-    check_auto_update_unchanged(tx, old, auto_update)
-    if (source := find(tx, old)[1].update_source) is not None and aliases(tx, old):
-        _check_server(*find(tx, new), source.server)
-    for alias in aliases(tx, old):
-        replace_alias(tx, alias.name, new, alias.description)
-    used, since = tx.get(USES, old), tx.get(USES, new) or ImageUse()
+    check_auto_update_unchanged(tx, project, old, auto_update)
+    if (source := find(tx, project, old)[1].update_source) is not None and aliases(tx, project, old):
+        _check_server(*find(tx, project, new), source.server)
+    for alias in aliases(tx, project, old):
+        replace_alias(tx, project, alias.name, new, alias.description)
+    used, since = tx.get(USES, old, image_group(project)), tx.get(USES, new, image_group(project)) or ImageUse()
     if used is not None and used.last_used_at > since.last_used_at:
-        tx.put(USES, new, used)
-    mark_deleting(tx, old)
-    tx.event("image-refreshed", lifecycle_events.url("images", old))
+        tx.put(USES, new, used, image_group(project))
+    mark_deleting(tx, project, old)
+    tx.event("image-refreshed", lifecycle_events.url("images", old, project=project))
 
 
 # Aliases
 
 
-def find_alias(view: View, name: str) -> tuple[str, Alias]:
+def find_alias(view: View, project: str, name: str) -> tuple[str, Alias]:
     """Return (ID, record) of an image alias by name.
 
     Raises:
         NotFound: There is no such alias.
     """
-    return view.get_by_name(ALIASES, name)
+    return view.get_by_name(ALIASES, name, project)
 
 
-def create_alias(tx: Tx, name: str, target: str, description: str) -> None:
+def create_alias(tx: Tx, project: str, name: str, target: str, description: str) -> None:
     """Create an image alias. `target` may be a fingerprint prefix."""
     if not name or not target:
         raise Invalid("name and target are required to create an alias")
-    if tx.find(ALIAS_KIND, name) is not None:
+    if tx.find(ALIAS_KIND, name, project) is not None:
         raise AlreadyExists(f"Alias '{name}' already exists")
-    fingerprint, _image = find(tx, target)
+    fingerprint, _image = find(tx, project, target)
     id = str(uuid.uuid4())
-    tx.register_name(ALIAS_KIND, name, id)
-    tx.put(ALIASES, id, Alias(name=name, target=fingerprint, description=description))
-    tx.add_reference(IMAGES.reference(fingerprint), f"alias:{id}")
+    tx.register_name(ALIAS_KIND, name, id, project=project)
+    tx.put(ALIASES, id, Alias(name=name, target=fingerprint, description=description, project=project))
+    tx.add_reference(IMAGES.reference(qualify(project, fingerprint)), f"alias:{id}")
 
 
-def create_aliases(tx: Tx, target: str, wanted: Iterable[tuple[str, str]]) -> None:
+def create_aliases(tx: Tx, project: str, target: str, wanted: Iterable[tuple[str, str]]) -> None:
     """Create (name, description) aliases for a new image.
 
     Raises:
         NodeError: An alias already exists.
     """
     for name, description in wanted:
-        if tx.find(ALIAS_KIND, name) is not None:
+        if tx.find(ALIAS_KIND, name, project) is not None:
             raise NodeError(f"Alias already exists: {name}")
-        create_alias(tx, name, target, description)
+        create_alias(tx, project, name, target, description)
 
 
-def replace_alias(tx: Tx, name: str, target: str, description: str) -> None:
+def replace_alias(tx: Tx, project: str, name: str, target: str, description: str) -> None:
     """Replace the target and description of an image alias."""
     if not target:
         raise Invalid("The target field is required")
-    id, alias = find_alias(tx, name)
-    fingerprint, _image = find(tx, target)
+    id, alias = find_alias(tx, project, name)
+    fingerprint, _image = find(tx, project, target)
     if fingerprint != alias.target:
-        tx.remove_reference(IMAGES.reference(alias.target), f"alias:{id}")
-        tx.add_reference(IMAGES.reference(fingerprint), f"alias:{id}")
-    tx.put(ALIASES, id, Alias(name=name, target=fingerprint, description=description))
+        tx.remove_reference(IMAGES.reference(qualify(project, alias.target)), f"alias:{id}")
+        tx.add_reference(IMAGES.reference(qualify(project, fingerprint)), f"alias:{id}")
+    tx.put(ALIASES, id, Alias(name=name, target=fingerprint, description=description, project=project))
 
 
-def rename_alias(tx: Tx, name: str, new: str) -> None:
+def rename_alias(tx: Tx, project: str, name: str, new: str) -> None:
     """Rename an image alias."""
     if not new:
         raise Invalid("name and target are required to create an alias")
-    id, alias = find_alias(tx, name)
-    tx.register_name(ALIAS_KIND, new, id, f"Alias '{new}' already in use")
-    tx.release_name(ALIAS_KIND, name)
+    id, alias = find_alias(tx, project, name)
+    tx.register_name(ALIAS_KIND, new, id, f"Alias '{new}' already in use", project=project)
+    tx.release_name(ALIAS_KIND, name, project)
     tx.put(ALIASES, id, msgspec.structs.replace(alias, name=new))
 
 
-def remove_alias(tx: Tx, name: str) -> None:
+def remove_alias(tx: Tx, project: str, name: str) -> None:
     """Delete an image alias, leaving its image in place."""
-    id, alias = find_alias(tx, name)
-    tx.release_name(ALIAS_KIND, name)
-    tx.remove_reference(IMAGES.reference(alias.target), f"alias:{id}")
+    id, alias = find_alias(tx, project, name)
+    tx.release_name(ALIAS_KIND, name, project)
+    tx.remove_reference(IMAGES.reference(qualify(project, alias.target)), f"alias:{id}")
     tx.delete(ALIASES, id)

@@ -7,7 +7,7 @@ from functools import partial
 
 import msgspec
 
-from lxdnode.drivers.config import format_size
+from lxdnode.drivers.config import format_size, is_true
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.http.proxies import Proxies
@@ -15,12 +15,13 @@ from lxdnode.node.images import db
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.metadata import check_file_boundary, describe
-from lxdnode.node.images.records import IMAGES, Image, Remote
+from lxdnode.node.images.records import IMAGES, Image, Remote, image_group
 from lxdnode.node.images.remotes.base import FoundImage, ImageServer, is_fingerprint
 from lxdnode.node.images.remotes.lxd import LxdServer
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `download_progress` metadata."""
@@ -32,6 +33,8 @@ class DownloadOptions:
     """Options for storing a downloaded image.
 
     Attributes:
+        project: The project that gets the image. It is downloaded even if another project has it, because knowing
+            a fingerprint must not give access to a private image.
         auto_update: Keep the image up to date. Ignored if it was requested by its full fingerprint.
         public: The image is going to be made public.
         cached: The image is downloaded implicitly, to create a container.
@@ -44,6 +47,7 @@ class DownloadOptions:
     cached: bool = False
     record_source: bool = False
     check: Callable[[], None] = lambda: None
+    project: str = DEFAULT_PROJECT
 
     def apply(self, image: Image, source: Remote, found: FoundImage) -> Image:
         """Return an image record with these options applied."""
@@ -83,7 +87,7 @@ class Downloads:
         if is_fingerprint(source.alias):  # The server could use the fingerprint as an alias of another image.
             _require_same(remote_image.fingerprint, source.alias)
         async with self._node.locks.hold(f"download:{source.server}:{remote_image.fingerprint}", "download"):
-            is_new = self._existing(remote_image) is None and await self._download_and_add(
+            is_new = self._existing(options.project, remote_image) is None and await self._download_and_add(
                 server, source, remote_image, requestor, report, options
             )
         if not (is_new or options.cached):
@@ -104,26 +108,28 @@ class Downloads:
             image = options.apply(await self._download(server, remote_image, incoming, report), source, remote_image)
             async with self._images.lock(remote_image.fingerprint, "download"):
                 options.check()
-                return self._existing(remote_image) is None and await self._images.publish(incoming, image, requestor)
+                return self._existing(options.project, remote_image) is None and await self._images.publish(
+                    options.project, incoming, image, requestor
+                )
 
     async def _update_existing(
         self, source: Remote, remote_image: FoundImage, requestor: str, options: DownloadOptions
     ) -> None:
-        if self._existing(remote_image) is not None:
+        if self._existing(options.project, remote_image) is not None:
             if options.public:
-                db.check_already_public(self._node.store.view(), remote_image.fingerprint)
+                db.check_already_public(self._node.store.view(), options.project, remote_image.fingerprint)
             wanted = partial(options.apply, source=source, found=remote_image)
             await self._node.store.transact(
                 lambda tx: db.update_existing(
-                    tx, remote_image.fingerprint, wanted, source.server, updated=options.auto_update
+                    tx, options.project, remote_image.fingerprint, wanted, source.server, updated=options.auto_update
                 ),
                 requestor=requestor,
                 request=f"keep image {remote_image.fingerprint[:12]}",
             )
 
-    def _existing(self, remote_image: FoundImage) -> Image | None:
-        """Return an image's record if the image is already in the cluster, otherwise None."""
-        known = self._node.store.view().get(IMAGES, remote_image.fingerprint)
+    def _existing(self, project: str, remote_image: FoundImage) -> Image | None:
+        """Return an image's record if the image is already in the project, otherwise None."""
+        known = self._node.store.view().get(IMAGES, remote_image.fingerprint, image_group(project))
         return known if known is not None and known.phase == "created" else None
 
     def connection_options(self, certificate: str = "") -> ConnectionOptions:
@@ -165,17 +171,20 @@ class Downloads:
             uploaded_at=image.uploaded_at,
         )
 
-    async def for_container(self, source: Remote, requestor: str, report: ProgressCallback, *, secret: str = "") -> str:
+    async def for_container(
+        self, project: str, source: Remote, requestor: str, report: ProgressCallback, *, secret: str = ""
+    ) -> str:
         """Return the fingerprint of the remote image from which to create a container, downloading it if necessary.
 
         A local auto-updated copy is used even if the server has a newer image.
         """
         settings = self._node.settings
-        if settings.number("images.auto_update_interval") > 0:
-            for fingerprint, image in db.all_images(self._node.store.view()):
+        if int(settings.in_project(project, "images.auto_update_interval")) > 0:
+            for fingerprint, image in db.all_images(self._node.store.view(), project):
                 if image.auto_update and _is_same_source(image.update_source, source):
                     return fingerprint
-        options = DownloadOptions(auto_update=settings.flag("images.auto_update_cached"), cached=True)
+        auto_update = is_true(settings.in_project(project, "images.auto_update_cached"))
+        options = DownloadOptions(auto_update=auto_update, cached=True, project=project)
         return await self.get(source, requestor, report, options, secret=secret)
 
 

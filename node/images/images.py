@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
+from lxdnode.node.errors import AlreadyExists, Forbidden, NodeError, NotFound, Unavailable
 from lxdnode.node.images import db
 from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
 from lxdnode.node.images.metadata import check_file_boundary, describe
@@ -20,7 +20,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -36,6 +36,7 @@ class UploadOptions:
     """Client options for an image upload.
 
     Attributes:
+        project: The project that gets the image.
         expected: The expected fingerprint, or "" for any.
         times: Creation and expiry time, or None to use those in metadata.yaml.
     """
@@ -46,6 +47,7 @@ class UploadOptions:
     expected: str = ""
     aliases: tuple[tuple[str, str], ...] = ()
     times: tuple[float, float] | None = None
+    project: str = DEFAULT_PROJECT
 
 
 class Images:
@@ -72,7 +74,7 @@ class Images:
 
     def fingerprints(self, view: View) -> list[str]:
         """Return the sorted fingerprints of all images in the cluster."""
-        return [fingerprint for fingerprint, _image in db.all_images(view)]
+        return [fingerprint for fingerprint in db.all_fingerprints(view) if not db.is_deleted(view, fingerprint)]
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed has the only copy of any image."""
@@ -85,7 +87,7 @@ class Images:
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Record that a removed member's image copies are gone, and delete images that have no other copy."""
-        for fingerprint, _image in list(tx.all(IMAGES)):
+        for fingerprint in db.all_fingerprints(tx):
             db.drop_removed_member(tx, fingerprint, number)
 
     def orphan_paths(self, view: View) -> list[str]:
@@ -93,7 +95,7 @@ class Images:
         if not self.directory.is_dir():
             return []
         paths = [path for path in self.directory.iterdir() if not path.name.startswith(".")]
-        known = {fp for fp, _image in view.all(IMAGES) if self._node.member in db.member_ids(view, fp)}
+        known = {fp for fp in db.all_fingerprints(view) if self._node.member in db.member_ids(view, fp)}
         return sorted(str(path) for path in paths if path.name.partition(".")[0] not in known)
 
     # Import
@@ -130,40 +132,47 @@ class Images:
             expires_at=expires_at,
         )
         async with self.lock(fingerprint, "import"):
-            known = self._node.store.view().get(IMAGES, fingerprint)
-            if known is not None and known.phase == "created":
+            if options.project in db.projects_with(self._node.store.view(), fingerprint):
                 raise NodeError("Image with same fingerprint already exists")
-            if not await self.publish(incoming, image, requestor):
+            if not await self.publish(options.project, incoming, image, requestor):
                 raise NodeError("Image with same fingerprint already exists")
-        await self._add_aliases(fingerprint, options.aliases, requestor)
+        await self._add_aliases(options.project, fingerprint, options.aliases, requestor)
         return fingerprint, image.size
 
     async def amend(
-        self, fingerprint: str, requestor: str, *, aliases: Sequence[tuple[str, str]], **requested: Unpack[db.Amendment]
+        self,
+        project: str,
+        fingerprint: str,
+        requestor: str,
+        *,
+        aliases: Sequence[tuple[str, str]],
+        **requested: Unpack[db.Amendment],
     ) -> int:
         """Apply the options and (name, description) aliases of a copy request to an image, and return its size.
 
         If an alias is already in use, this fails but the image is kept.
         """
         await self._transact(
-            requestor, f"amend image {fingerprint[:12]}", lambda tx: db.amend(tx, fingerprint, **requested)
+            requestor, f"amend image {fingerprint[:12]}", lambda tx: db.amend(tx, project, fingerprint, **requested)
         )
-        await self._add_aliases(fingerprint, aliases, requestor)
-        return db.find(self._node.store.view(), fingerprint)[1].size
+        await self._add_aliases(project, fingerprint, aliases, requestor)
+        return db.find(self._node.store.view(), project, fingerprint)[1].size
 
-    async def _add_aliases(self, fingerprint: str, aliases: Sequence[tuple[str, str]], requestor: str) -> None:
+    async def _add_aliases(
+        self, project: str, fingerprint: str, aliases: Sequence[tuple[str, str]], requestor: str
+    ) -> None:
         if aliases:
             await self._transact(
                 requestor,
                 f"add aliases to image {fingerprint[:12]}",
-                lambda tx: db.create_aliases(tx, fingerprint, aliases),
+                lambda tx: db.create_aliases(tx, project, fingerprint, aliases),
             )
 
     def lock(self, fingerprint: str, action: str) -> AbstractAsyncContextManager[None]:
         """Return the lock for adding or removing an image's files on this member."""
         return self._node.locks.hold(f"image:{fingerprint}", action)
 
-    async def publish(self, incoming: IncomingImage, image: Image, requestor: str) -> bool:
+    async def publish(self, project: str, incoming: IncomingImage, image: Image, requestor: str) -> bool:
         """Add a completely received image to the cluster. Return False if another member added it first.
 
         The caller must hold the image's lock. The files are renamed before the record is written, so a visible record
@@ -172,13 +181,14 @@ class Images:
         """
         fingerprint, member = incoming.fingerprint, self._node.member
         db.check_size(image)
+        db.check_same_files(self._node.store.view(), fingerprint, image)
         self._publish_files(incoming)
         is_new = True
         try:
             await self._transact(
                 requestor,
                 f"import image {fingerprint[:12]}",
-                lambda tx: db.add(tx, fingerprint, image, member),
+                lambda tx: db.add(tx, project, fingerprint, image, member),
                 Rollback(),
             )
         except AlreadyExists:
@@ -187,6 +197,11 @@ class Images:
                 requestor, f"import image {fingerprint[:12]}", lambda tx: db.add_placement(tx, fingerprint, member)
             )
             is_new = False
+        except (Forbidden, NotFound):  # The project is gone, or does not allow the image.
+            if self.local_files(fingerprint) is None:
+                remove(self.directory, fingerprint)
+            self._node.local_state.delete(_INTENTS, fingerprint)
+            raise
         self._node.local_state.delete(_INTENTS, fingerprint)
         return is_new
 
@@ -232,7 +247,7 @@ class Images:
 
     async def _fetch(self, fingerprint: str) -> ImageFiles:
         view = self._node.store.view()
-        _fingerprint, image = db.find(view, fingerprint)
+        image = db.find_in_any_project(view, fingerprint)
         parts = PARTS if image.split else PARTS[:1]
         failures = []
         for holder in self._sources(fingerprint):
@@ -299,30 +314,34 @@ class Images:
             async for chunk in exchange.chunks():
                 await incoming.write(part, chunk)
 
-    async def delete(self, fingerprint: str, requestor: str) -> None:
-        """Delete an image and this member's files. Other members remove their files asynchronously.
+    async def delete(self, project: str, fingerprint: str, requestor: str) -> None:
+        """Delete a project's image, and this member's files unless another project needs them.
+
+        Other members remove their files asynchronously.
 
         Raises:
             NotFound: The image does not exist.
         """
         deleted = await self._transact(
-            requestor, f"delete image {fingerprint[:12]}", lambda tx: db.mark_deleting(tx, fingerprint)
+            requestor, f"delete image {fingerprint[:12]}", lambda tx: db.mark_deleting(tx, project, fingerprint)
         )
         await self.reconcile(deleted)
 
-    async def supersede(self, old: str, new: str, auto_update: bool, requestor: str) -> None:
+    async def supersede(self, project: str, old: str, new: str, auto_update: bool, requestor: str) -> None:
         """Replace an image with a newer one, which takes over its aliases, and delete the old one."""
-        await self._transact(requestor, f"update image {old[:12]}", lambda tx: db.supersede(tx, old, new, auto_update))
+        await self._transact(
+            requestor, f"update image {old[:12]}", lambda tx: db.supersede(tx, project, old, new, auto_update)
+        )
         await self.reconcile(old)
 
-    async def record_use(self, fingerprint: str) -> None:
+    async def record_use(self, project: str, fingerprint: str) -> None:
         """Update an image's last-used time after a container was created from it."""
-        if db.is_use_recent(self._node.store.view(), fingerprint):
+        if db.is_use_recent(self._node.store.view(), project, fingerprint):
             return  # Even a transaction without writes would contact the other members.
         await self._transact(
             f"member:{self._node.member}",
             f"use image {fingerprint[:12]}",
-            lambda tx: db.record_use(tx, fingerprint),
+            lambda tx: db.record_use(tx, project, fingerprint),
         )
 
     async def _transact(self, requestor: str, request: str, rule: Callable[[Tx], T], undo: Rollback | None = None) -> T:
@@ -355,5 +374,4 @@ class Images:
             )
 
     def _is_deleted(self, fingerprint: str) -> bool:
-        image = self._node.store.view().get(IMAGES, fingerprint)
-        return image is not None and image.phase == "deleting"
+        return db.is_deleted(self._node.store.view(), fingerprint)

@@ -17,7 +17,9 @@ from lxdnode.node.images.files import ImageFiles
 from lxdnode.node.images.http_bodies import image_body
 from lxdnode.node.images.images import UploadOptions
 from lxdnode.node.operations.operations import SUCCESS, Operation
+from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, with_project
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 TOKEN = "Image push token"
 _MAX_RESPONSE_SIZE = 256 << 10
@@ -27,7 +29,7 @@ _WAIT_TIMEOUT = 30
 _POLL_INTERVAL = 1.0
 
 
-def create_token(node: Node, wanted: UploadOptions, caller: Caller) -> Operation:
+def create_token(node: Node, wanted: UploadOptions, caller: Caller, project: str) -> Operation:
     """Create a token that authorizes pushing the image with fingerprint `wanted.expected`, until it is cancelled."""
     metadata = {
         "secret": new_secret(),
@@ -38,7 +40,7 @@ def create_token(node: Node, wanted: UploadOptions, caller: Caller) -> Operation
     }
     # Omit the image's URL from the resources, or the secret would also authorize a download.
     return node.operations.create(
-        kind="token", description=TOKEN, metadata=metadata, requestor=caller.author, caller=caller
+        kind="token", description=TOKEN, metadata=metadata, requestor=caller.author, caller=caller, project=project
     )
 
 
@@ -51,11 +53,12 @@ def find_token(node: Node, fingerprint: str, secret: str) -> Operation | None:
     return None
 
 
-def upload_options(token: Operation, filename: str) -> UploadOptions:
+def upload_options(view: View, token: Operation, filename: str) -> UploadOptions:
     """Return the upload options that the client specified when it created a push token."""
     requested = token.metadata or {}
     return UploadOptions(
         filename=filename,
+        project=effective_project(view, token.project, IMAGES_FEATURE),
         public=requested["public"],
         properties=requested["properties"],
         expected=requested["fingerprint"],
@@ -63,8 +66,13 @@ def upload_options(token: Operation, filename: str) -> UploadOptions:
     )
 
 
-async def send(fingerprint: str, files: ImageFiles, server: str, secret: str, options: ConnectionOptions) -> None:
+async def send(
+    fingerprint: str, files: ImageFiles, server: str, secret: str, options: ConnectionOptions, project: str = ""
+) -> None:
     """Push an image to a server, given its URL and a token secret, and wait until the server has imported it.
+
+    Args:
+        project: The project on that server for which the token was issued, or "" for its default project.
 
     Raises:
         NodeError: The server rejected the image. The message includes its error.
@@ -76,7 +84,8 @@ async def send(fingerprint: str, files: ImageFiles, server: str, secret: str, op
         "x-lxd-fingerprint": fingerprint,
         "x-lxd-secret": secret,
     }
-    response = await http_client.post(f"{server}/1.0/images", options, headers, body.chunks, limit=_MAX_RESPONSE_SIZE)
+    url = with_project(f"{server}/1.0/images", project or DEFAULT_PROJECT)
+    response = await http_client.post(url, options, headers, body.chunks, limit=_MAX_RESPONSE_SIZE)
     operation = response.metadata()
     new = (operation["metadata"] or {}).get("secret", "")  # The token's secret has been consumed.
     url = f"{server}/1.0/operations/{operation['id']}/wait?secret={quote(new)}&timeout={_WAIT_TIMEOUT}"

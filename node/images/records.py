@@ -5,10 +5,14 @@ Image files are not replicated through Raft. Each member that has an image's fil
 
 from typing import Literal, Protocol, Self
 
-from lxdnode.node.store.tables import Marker, Record, Table
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Record, Table
 
 Phase = Literal["created", "deleting"]
-"""Lifecycle phase of an image. A `deleting` image is hidden, and its record is deleted once no member has its files."""
+"""Lifecycle phase of an image.
+
+When the last project deletes an image, a hidden `deleting` record in the default project's group remains until no
+member has its files.
+"""
 
 
 class RemoteImageRequest(Protocol):
@@ -47,7 +51,9 @@ class Remote(Record, frozen=True):
 
 
 class Image(Record, frozen=True):
-    """Database record of an image, keyed by fingerprint. Times are Unix timestamps, where 0 means never.
+    """Database record of an image, keyed by `image_group` and fingerprint.
+
+    Each project has its own record, but they share the files. Times are Unix timestamps, where 0 means never.
 
     Attributes:
         split: The metadata and the root file system are separate files.
@@ -82,6 +88,12 @@ class Alias(Record, frozen=True):
     name: str
     target: str
     description: str = ""
+    project: str = DEFAULT_PROJECT
+
+
+def image_group(project: str) -> str:
+    """Return the group of a project's records in `IMAGES` and `USES`."""
+    return "" if project == DEFAULT_PROJECT else project
 
 
 IMAGES = Table("images", Image, "image")

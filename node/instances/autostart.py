@@ -61,7 +61,7 @@ class Autostart:
         ]
         self._queued.update(instance.id for instance in due)
         for instance in sorted(
-            due, key=lambda instance: (-_int_config(instance, "boot.autostart.priority"), instance.name)
+            due, key=lambda instance: (-_int_config(instance, "boot.autostart.priority"), instance.qualified_name)
         ):
             ended = trio.Event()
             lifecycle.runner.start_task(self._start, instance, ended)
@@ -78,7 +78,7 @@ class Autostart:
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
                 await self._containers.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
-            logger.error("failed to autostart container", container=instance.name, exc_info=error)
+            logger.error("failed to autostart container", container=instance.qualified_name, exc_info=error)
         self._queued.discard(instance.id)
         ended.set()
 
@@ -117,7 +117,9 @@ class Autostart:
         try:
             await self._stop(instance)
         except DriverError as error:  # Still stop the other containers.
-            logger.error("failed to stop container at host shutdown", container=instance.name, error=str(error))
+            logger.error(
+                "failed to stop container at host shutdown", container=instance.qualified_name, error=str(error)
+            )
 
     async def _stop(self, instance: Expanded) -> None:
         lifecycle, locks = self._containers, self._node.locks

@@ -15,7 +15,7 @@ from lxdnode.drivers.images.architectures import canonical
 from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.downloads import Downloads
-from lxdnode.node.images.records import IMAGES, Remote
+from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import db, instance_types, validation, volatile
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Expanded, expand, overlay
@@ -32,8 +32,8 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
-from lxdnode.node.profiles.records import KIND as PROFILE
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
@@ -73,6 +73,7 @@ class CreateRequestSource(Protocol):
     certificate: str
     secret: str
     source: str
+    project: str
     container_only: bool
     instance_only: bool
     base_image: str
@@ -101,7 +102,7 @@ class CreateRequest(Protocol):
         """Source from which the container is created."""
 
 
-def member_for(view: View, node: Node, request: CreateRequest, target: str, forwarded: bool) -> int:
+def member_for(view: View, node: Node, project: str, request: CreateRequest, target: str, forwarded: bool) -> int:
     """Return the ID of the member that should create the container.
 
     Unless `target` is given, a copy is created on its source's member, and any other container preferably on a member
@@ -113,17 +114,17 @@ def member_for(view: View, node: Node, request: CreateRequest, target: str, forw
     validation.reject_snapshot_name(request.name)
     validation.check_any_pool_exists(view)
     if request.source.type == "copy" and not target and not forwarded:
-        return _source_member(view, request.source)
-    return choose_member(view, node, target, forwarded, preferred=_members_with_volumes(view, request))
+        return _source_member(view, project, request.source)
+    return choose_member(view, node, target, forwarded, preferred=_members_with_volumes(view, project, request))
 
 
-def _members_with_volumes(view: View, request: CreateRequest) -> set[int]:
+def _members_with_volumes(view: View, project: str, request: CreateRequest) -> set[int]:
     """Return the IDs of the members that have all custom volumes of a new container, or none if it uses no volume."""
     names = [DEFAULT_PROFILE] if request.profiles is None else request.profiles
-    profiles = [view.get_by_name(PROFILES, name)[1] for name in names if view.find(PROFILE, name) is not None]
+    profiles = [profile for id in validation.profile_ids(view, project, names) if (profile := view.get(PROFILES, id))]
     _config, devices = overlay(profiles, {}, request.devices)
     disks = [one for one in devices.values() if one.get("type") == "disk" and one.get("pool") and one.get("source")]
-    holders = [set(volumes_db.ids_for_disk(view, disk)) for disk in disks]
+    holders = [set(volumes_db.ids_for_disk(view, project, disk)) for disk in disks]
     return set.intersection(*holders) if holders else set()
 
 
@@ -153,17 +154,19 @@ def choose_member(view: View, node: Node, target: str, forwarded: bool, preferre
     return min(candidates, key=lambda number: (counts[number], number))
 
 
-def resolve_request(view: View, node: Node, request: CreateRequest) -> tuple[db.ContainerSpec, ContainerSource]:
+def resolve_request(
+    view: View, node: Node, project: str, request: CreateRequest
+) -> tuple[db.ContainerSpec, ContainerSource]:
     """Resolve a creation request into the new container's specification and its source.
 
     Raises:
         NodeError: The request is invalid. Messages match LXD's.
     """
     _check_stateful_copy(request)
-    origin = _find_origin(view, node, request.source)
+    origin = _find_origin(view, node, project, request.source)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
     wanted = db.ContainerSpec(
-        name=request.name or generate_name(lambda name: view.find(KIND, name) is not None),
+        name=request.name or generate_name(lambda name: view.find(KIND, name, project) is not None),
         architecture=origin.architecture or _architecture(request.architecture),
         description=request.description,
         ephemeral=request.ephemeral,
@@ -172,6 +175,7 @@ def resolve_request(view: View, node: Node, request: CreateRequest) -> tuple[db.
         profiles=origin.profiles if request.profiles is None else request.profiles,
         volume=origin.volume,
         trigger=origin.trigger,
+        project=project,
         source_config=(request.config, request.devices)
         if request.source.type == "migration"
         else (origin.config, origin.devices),
@@ -192,8 +196,9 @@ async def create(
     if isinstance(origin, RemoteImageSource):
         with interruptible():
             report = operation.progress("download_progress")
-            fingerprint = await downloads.for_container(origin.source, requestor, report, secret=origin.secret)
-        origin = _local_image_source(node.store.view(), fingerprint)
+            project = effective_project(node.store.view(), wanted.project, IMAGES_FEATURE)
+            fingerprint = await downloads.for_container(project, origin.source, requestor, report, secret=origin.secret)
+        origin = _local_image_source(node.store.view(), project, fingerprint)
         wanted = replace(wanted, architecture=origin.architecture, config={**origin.config, **wanted.config})
     id = new_id()
     await containers.create(id, wanted, origin, operation.id, requestor)
@@ -216,7 +221,7 @@ def _architecture(name: str) -> str:
         raise NodeError(str(error)) from None
 
 
-def _find_origin(view: View, node: Node, request: CreateRequestSource) -> ContainerSource:
+def _find_origin(view: View, node: Node, project: str, request: CreateRequestSource) -> ContainerSource:
     """Resolve the `source` field of a creation request.
 
     Raises:
@@ -227,9 +232,9 @@ def _find_origin(view: View, node: Node, request: CreateRequestSource) -> Contai
     if request.type == "none":
         return ContainerSource()
     if request.type == "image":
-        return _image_source(view, request)
+        return _image_source(view, effective_project(view, request.project or project, IMAGES_FEATURE), request)
     if request.type == "copy":
-        return _copy_source(view, node, request)
+        return _copy_source(view, node, request.project or project, request)
     if request.type == "migration":
         if request.mode not in ("pull", "push"):
             raise NotImplementedHere(f"Mode '{request.mode}' not implemented")
@@ -238,54 +243,54 @@ def _find_origin(view: View, node: Node, request: CreateRequestSource) -> Contai
     raise Invalid(f"unknown source type {request.type}")
 
 
-def _image_source(view: View, request: CreateRequestSource) -> ContainerSource:
+def _image_source(view: View, project: str, request: CreateRequestSource) -> ContainerSource:
     """Resolve an image source to a local or remote image."""
     if not request.server:
-        return _local_image_source(view, _fingerprint(view, request))
+        return _local_image_source(view, project, _fingerprint(view, project, request))
     if not (request.fingerprint or request.alias):
         raise Invalid("Property match is only supported for local images" if request.properties else _NO_IMAGE)
     return RemoteImageSource(source=Remote.from_request(request), secret=request.secret)
 
 
-def _local_image_source(view: View, fingerprint: str) -> ImageSource:
+def _local_image_source(view: View, project: str, fingerprint: str) -> ImageSource:
     """Return the container source for a local image, given a fingerprint prefix.
 
     Raises:
         NotFound: No image matches.
     """
-    fingerprint, image = image_db.find(view, fingerprint)
+    fingerprint, image = image_db.find(view, project, fingerprint)
     config = {f"image.{key}": value for key, value in image.properties.items() if key}
     config |= {"volatile.base_image": fingerprint}
-    return ImageSource(fingerprint=fingerprint, architecture=image.architecture, config=config)
+    return ImageSource(fingerprint=fingerprint, project=project, architecture=image.architecture, config=config)
 
 
-def _fingerprint(view: View, request: CreateRequestSource) -> str:
+def _fingerprint(view: View, project: str, request: CreateRequestSource) -> str:
     """Select a local image by fingerprint, else by alias, else as the newest one with the requested properties."""
     if request.fingerprint:
         return request.fingerprint
     if request.alias:
-        return image_db.find_alias(view, request.alias)[1].target
+        return image_db.find_alias(view, project, request.alias)[1].target
     if not request.properties:
         raise Invalid(_NO_IMAGE)
     wanted = request.properties.items()
     matching = [
         (image.created_at, fingerprint)
-        for fingerprint, image in view.all(IMAGES)
-        if image.phase == "created" and wanted <= image.properties.items()
+        for fingerprint, image in image_db.all_images(view, project)
+        if wanted <= image.properties.items()
     ]
     if not matching:
         raise Invalid("No matching image could be found")
     return max(matching)[1]
 
 
-def _source_member(view: View, request: CreateRequestSource) -> int:
+def _source_member(view: View, project: str, request: CreateRequestSource) -> int:
     """Return the ID of the member that holds the source container of a copy.
 
     Raises:
         Invalid: No source is named.
         NotFound: The source container does not exist.
     """
-    return db.owner(view, _container_name(request))
+    return db.owner(view, request.project or project, _container_name(request))
 
 
 def _container_name(request: CreateRequestSource) -> str:
@@ -294,8 +299,8 @@ def _container_name(request: CreateRequestSource) -> str:
     return request.source.partition("/")[0]
 
 
-def _copy_source(view: View, node: Node, request: CreateRequestSource) -> ContainerSource:
-    id = db.find(view, _container_name(request))
+def _copy_source(view: View, node: Node, project: str, request: CreateRequestSource) -> ContainerSource:
+    id = db.find(view, project, _container_name(request))
     owner = expand(view, id)
     _, is_snapshot, snapshot = request.source.partition("/")
     instance = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner

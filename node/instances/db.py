@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
@@ -25,6 +26,7 @@ from lxdnode.node.instances.records import (
     FROZEN,
     KIND,
     RUNNING,
+    SNAPSHOTS,
     STATUS,
     STOPPED,
     Container,
@@ -40,9 +42,10 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 DEFAULT_PROFILES = ("default",)
 _NOTHING: Mapping[str, str] = MappingProxyType({})
@@ -90,46 +93,49 @@ class ContainerSpec:
     trigger: str = "create"
     created_at: float | None = None
     source_config: validation.LocalConfig = validation.EMPTY_LOCAL_CONFIG
+    project: str = DEFAULT_PROJECT
 
 
-def url(name: str) -> str:
-    """Return the API URL of a container."""
-    return f"/1.0/containers/{name}"
+def url(project: str, name: str) -> str:
+    """Return the API URL of a container, for an operation's resources. The slash in `CT/SNAP` is not escaped."""
+    return with_project(f"/1.0/containers/{quote(name)}", project)
 
 
-def find(view: View, name: str) -> str:
+def find(view: View, project: str, name: str) -> str:
     """Return the ID of the container with this name.
 
     Raises:
         NotFound: There is no such container.
     """
-    return view.get_by_name(CONTAINERS, name)[0]
+    return view.get_by_name(CONTAINERS, name, project)[0]
 
 
-def owner(view: View, name: str) -> int:
+def owner(view: View, project: str, name: str) -> int:
     """Return the ID of the cluster member that holds the named container.
 
     Raises:
         NotFound: There is no such container.
     """
-    return view.get_by_name(CONTAINERS, name)[1].member
+    return view.get_by_name(CONTAINERS, name, project)[1].member
 
 
 def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) -> Container:
     """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
     validation.check_name(wanted.name)
-    if tx.find(KIND, wanted.name) is not None:
+    project = get_project(tx, wanted.project).name  # Conflicts with a concurrent deletion of the project.
+    validation.check_name_in_project(project, wanted.name)
+    if tx.find(KIND, wanted.name, project) is not None:
         raise NodeError(f"Container '{wanted.name}' already exists")
-    name_reservations.check_free(tx, wanted.name)
+    name_reservations.check_free(tx, qualify(project, wanted.name))
     requested = DEFAULT_PROFILES if wanted.profiles is None else wanted.profiles
-    profiles = validation.find_profiles_for_create(tx, list(requested))
+    profiles = validation.find_profiles_for_create(tx, project, list(requested))
     architecture = wanted.architecture or host_architectures()[0]
     if architecture not in host_architectures():
         raise NodeError("Requested architecture isn't supported by this host")
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
     config, devices = validation.validate_and_expand(
-        tx, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools
+        tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools
     )
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
@@ -137,6 +143,7 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
     pool = validation.root_disk_pool(devices)
     container = Container(
         name=wanted.name,
+        project=project,
         member=host.member,
         phase="pending",
         operation=operation,
@@ -151,7 +158,7 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
         volume=known_volume_keys(tx.get_by_name(POOLS, pool)[1].driver, wanted.volume) if wanted.volume else {},
         created_at=time.time() if wanted.created_at is None else wanted.created_at,
     )
-    tx.register_name(KIND, wanted.name, id)
+    tx.register_name(KIND, wanted.name, id, project=project)
     tx.put(CONTAINERS, id, container)
     tx.put(STATUS, id, Status(volatile=volatile_keys))
     _update_references(tx, id, set(), _references(tx, container))
@@ -193,13 +200,13 @@ def update(
     """
     old = expand(tx, id)
     check_created(old.container)
-    profile_records = validation.find_profiles_for_update(tx, profiles)
+    profile_records = validation.find_profiles_for_update(tx, old.project, profiles)
     validation.check_inherited_root_disk(old.container.devices, devices, [profile for _, profile in profile_records])
     own, volatile_keys = volatile.split(without_empty(config))
     local = {name: without_empty(entry) for name, entry in devices.items()}
     previous = (own, local) if is_restored else (old.container.config, old.container.devices)
     expanded, expanded_devices = validation.validate_and_expand(
-        tx, own, local, [profile for _, profile in profile_records], previous, host.pools
+        tx, old.project, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
     validation.check_root_disk(old.container, expanded_devices, local)
     if not is_restored:
@@ -233,9 +240,11 @@ def put(tx: Tx, id: str, old: Container, new: Container) -> None:
 def check_with_profiles(view: View, id: str, host: Host) -> None:
     """Raise NodeError if a container is invalid together with the current version of its profiles."""
     instance = expand(view, id)
-    profiles = [profile for _, profile in validation.find_profiles_for_update(view, instance.profiles)]
+    profiles = [
+        profile for _, profile in validation.find_profiles_for_update(view, instance.project, instance.profiles)
+    ]
     own, devices = instance.container.config, instance.container.devices
-    validation.validate_and_expand(view, own, devices, profiles, (own, devices), host.pools)
+    validation.validate_and_expand(view, instance.project, own, devices, profiles, (own, devices), host.pools)
 
 
 def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
@@ -307,8 +316,8 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
     disk_map = instance.status.volatile.get("volatile.last_state.idmap", "[]")
     set_disk_idmap(tx, id, disk_map)
     transition(tx, id, STOPPED, stateful=stateful)
-    name = _get(tx, id).name
-    tx.event("instance-restored", lifecycle_events.url("instances", name), snapshot=f"{name}/{record.name}")
+    source = lifecycle_events.url("instances", _get(tx, id).name, project=instance.project)
+    tx.event("instance-restored", source, snapshot=instance.name)
 
 
 def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
@@ -322,24 +331,45 @@ def _update_volatile(tx: Tx, id: str, volatile: Mapping[str, str]) -> None:
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile={**status.volatile, **volatile}))
 
 
-def rename(tx: Tx, id: str, new: str) -> None:
-    """Rename the records of a stopped container.
+def rename(tx: Tx, id: str, new: str, project: str = "") -> None:
+    """Rename the records of a stopped container, and move them to `project` if one is given.
 
     The next start applies the `rename` template trigger, unless another trigger is already pending.
     """
-    validation.check_name(new, "Invalid container name")
     container = _get(tx, id)
-    name_reservations.check_free(tx, new, id)
+    renamed = msgspec.structs.replace(container, name=new, project=project or container.project)
+    validation.check_name_in_project(renamed.project, new)
+    name_reservations.check_free(tx, renamed.qualified_name, id)
     if is_running(tx, id):
         raise NodeError(RENAME_RUNNING_ERROR)
-    tx.release_name(KIND, container.name)
+    tx.release_name(KIND, container.name, container.project)
     name_reservations.release(tx, id)
-    tx.register_name(KIND, new, id)
-    tx.put(CONTAINERS, id, msgspec.structs.replace(container, name=new))
-    snapshot_db.rename_parent(tx, id, container.name, new)
+    tx.register_name(KIND, new, id, project=renamed.project)
+    snapshot_db.rename_parent(tx, id, container, renamed)
+    if renamed.project == container.project:
+        tx.put(CONTAINERS, id, renamed)
+    else:
+        _change_project(tx, expand(tx, id), renamed)
     if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
         _update_volatile(tx, id, {"volatile.apply_template": "rename"})
     cloud_init.renew(tx, [id])
+
+
+def _change_project(tx: Tx, old: Expanded, moved: Container) -> None:
+    """Store a container in its new project, where it and its snapshots use the profiles with the same names.
+
+    The root disk stays in its pool. The next start allocates what the new profiles need, such as MAC addresses.
+    """
+    project = get_project(tx, moved.project).name
+    profiles = dict(validation.find_profiles_for_create(tx, project, old.profiles))
+    records = list(profiles.values())
+    devices = snapshot_db.with_root_pool(moved.devices, overlay(records, {}, moved.devices)[1], moved.pool)
+    validation.validate_and_expand(tx, project, moved.config, devices, records, (moved.config, devices), None)
+    for id, snapshot in list(tx.all(SNAPSHOTS, old.id)):
+        ids = validation.profile_ids(tx, project, snapshot_db.as_container(tx, old.id, snapshot).profiles)
+        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, profiles=ids), old.id)
+    put(tx, old.id, old.container, msgspec.structs.replace(moved, profiles=list(profiles), devices=devices))
+    snapshot_db.change_pool(tx, old.id, moved.pool)
 
 
 def mark_deleting(tx: Tx, id: str) -> None:
@@ -365,7 +395,7 @@ def delete_records(tx: Tx, id: str) -> None:
     volatile.release(tx, id, status.volatile, container.member)
     ip_allocations.release(tx, id, status)
     _update_references(tx, id, _references(tx, container), set())
-    tx.release_name(KIND, container.name)
+    tx.release_name(KIND, container.name, container.project)
     name_reservations.release(tx, id)
     tx.delete(CONTAINERS, id)
     tx.delete(STATUS, id)
@@ -398,7 +428,7 @@ def transition(
     if new != status:
         tx.put(STATUS, id, new)
     if event:
-        tx.event(event, lifecycle_events.url("instances", container.name))
+        tx.event(event, lifecycle_events.url("instances", container.name, project=container.project))
 
 
 def fill_volatile(tx: Tx, id: str, host: Host) -> None:

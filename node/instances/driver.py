@@ -2,7 +2,7 @@
 
 The runner decides when an instance starts, records its state, and prepares its storage, addresses and limits. The
 driver runs its processes. `lxc/` is the only implementation, and only the daemon's entry point names it; import-linter
-enforces both. All methods raise DriverError if a host operation fails.
+enforces both. All methods raise DriverError if a host operation fails. Instance names are qualified names.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -2,7 +2,7 @@
 
 An intent record is a local file written before the work begins. After a crash, the next daemon process completes or
 rolls back the work that it describes. This module defines the formats. Recovery belongs to the module that does the
-work.
+work. Container names in these records are qualified names.
 """
 
 from typing import Literal

@@ -88,7 +88,7 @@ def _used_addresses(view: View, own: used_by.Nic, chosen: Mapping[str, Allocatio
     taken: set[str] = set()
     for id, _container in view.all(CONTAINERS):
         instance = expand(view, id)
-        is_own = instance.name == own.container
+        is_own = instance.qualified_name == own.container
         nics = [nic for nic in used_by.nics_of(instance) if nic.parent == own.parent]
         taken.update(
             address for nic in nics if not (is_own and nic.device == own.device) for address in (nic.ipv4, nic.ipv6)

@@ -30,6 +30,7 @@ from lxdnode.node.instances.snapshots.db import batched_deletions
 from lxdnode.node.instances.source import ContainerSource, ImageSource, MigrationSource
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.tables import Tx
@@ -84,7 +85,7 @@ class Lifecycle:
         Args:
             operation: ID of the operation that creates the container.
         """
-        request = f"create container {wanted.name}"
+        request = f"create container {qualify(wanted.project, wanted.name)}"
         await self._node.wait_until_ready()
         reserve = partial(db.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
         container = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
@@ -107,12 +108,12 @@ class Lifecycle:
         if kept := [str(setting) for setting in unsupported_keys.find(container.config, container.devices)]:
             logger.warning("container was created with unsupported keys", container=wanted.name, keys=kept)
         if isinstance(origin, ImageSource):
-            self.runner.start_task(self._record_use, origin.fingerprint)
+            self.runner.start_task(self._record_use, origin.project, origin.fingerprint)
 
-    async def _record_use(self, image: str) -> None:
+    async def _record_use(self, project: str, image: str) -> None:
         """Update an image's last-used time in the background. A failure is only logged."""
         try:
-            await self._images.record_use(image)
+            await self._images.record_use(project, image)
         except NodeError as error:
             logger.warning("failed to record image use", id=image, error=str(error))
 
@@ -138,7 +139,7 @@ class Lifecycle:
 
         async with self.queued(id, "update"), self.runner.update_lock(id):
             await self._check_raw(instance := self._get(id), change)
-            name, store = instance.name, self._node.store
+            name, store = instance.qualified_name, self._node.store
             with self.root_volumes.resizing(instance, change(instance)):
                 old, new = await store.transact(
                     write, requestor=requestor, request=f"update container {name}", waits=True
@@ -164,11 +165,11 @@ class Lifecycle:
             db.update(Tx(self._node.log.state), old.id, self.host, **wanted)
             await self.runner.driver.validate(wanted["config"])
 
-    async def rename(self, id: str, new: str, requestor: str) -> None:
-        """Rename a stopped container, along with its volume and logs."""
+    async def rename(self, id: str, new: str, requestor: str, project: str = "") -> None:
+        """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
         await self._node.wait_until_ready()
         async with self.exclusive(id, "rename"):
-            await self.renames.rename(self._get(id), new, requestor)
+            await self.renames.rename(self._get(id), new, requestor, project)
 
     async def delete(self, id: str, requestor: str) -> None:
         """Delete a stopped container and everything that belongs to it, aborting any incoming migration."""

@@ -46,7 +46,9 @@ async def expire_periodically(node: Node) -> None:
     """Remove expired container logs once a day, until cancelled."""
     while True:
         known = {
-            container.name for _, container in node.store.view().all(CONTAINERS) if container.member == node.member
+            container.qualified_name
+            for _, container in node.store.view().all(CONTAINERS)
+            if container.member == node.member
         }
         await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
         await trio.sleep(_EXPIRY_INTERVAL)

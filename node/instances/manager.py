@@ -113,7 +113,9 @@ class ContainerManager:
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed still has containers."""
-        if held := sorted(container.name for _, container in view.all(CONTAINERS) if container.member == number):
+        if held := sorted(
+            container.qualified_name for _, container in view.all(CONTAINERS) if container.member == number
+        ):
             raise NodeError(f"node still has the following containers: {', '.join(held)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:

@@ -2,10 +2,12 @@
 
 The volume gets the new name before the container record does. Without a reservation, another operation could use that
 name, fail, and delete the volume in its rollback. API requests cannot look up a container by a reserved name.
+All names in this module are qualified names.
 """
 
 from lxdnode.node.errors import AlreadyExists
-from lxdnode.node.instances.records import KIND
+from lxdnode.node.instances.records import find_qualified
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import NAMES, Tx, View, names_group
 
 _ID_BY_RESERVED_NAME, _RESERVED_NAME_BY_ID = "promised-container", "waiting-container"
@@ -14,7 +16,7 @@ _ID_BY_RESERVED_NAME, _RESERVED_NAME_BY_ID = "promised-container", "waiting-cont
 
 def find_owner(view: View, name: str) -> str | None:
     """Return the ID of the container that has or has reserved a name, or None."""
-    return view.find(KIND, name) or view.find(_ID_BY_RESERVED_NAME, name)
+    return find_qualified(view, name) or view.find(_ID_BY_RESERVED_NAME, name)
 
 
 def is_reserved(view: View, name: str) -> bool:
@@ -24,10 +26,11 @@ def is_reserved(view: View, name: str) -> bool:
 
 def check_free(view: View, name: str, id: str = "") -> None:
     """Raise AlreadyExists if a container has this name, or if it is reserved for a container other than `id`."""
-    if view.find(KIND, name) is not None:
-        raise AlreadyExists(f"Name '{name}' already in use")
+    short_name = split_qualified(name)[1]
+    if find_qualified(view, name) is not None:
+        raise AlreadyExists(f"Name '{short_name}' already in use")
     if view.find(_ID_BY_RESERVED_NAME, name) not in (None, id):
-        raise AlreadyExists(f"Name '{name}' already in use: another container is being renamed or moved to it")
+        raise AlreadyExists(f"Name '{short_name}' already in use: another container is being renamed or moved to it")
 
 
 def reserve(tx: Tx, id: str, name: str) -> None:

@@ -138,7 +138,7 @@ class ProfileChanges:
                 if is_resized:
                     await self._root_volumes.apply_quota(expand(view, id))
             except (DriverError, NodeError) as error:
-                failed.append(f" - {container.name}: {error}")
+                failed.append(f" - {container.qualified_name}: {error}")
         if failed:
             raise NodeError("\n".join(failed))
         if is_resized:

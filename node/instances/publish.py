@@ -27,7 +27,7 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 _DISK_IDMAP_KEY = "volatile.last_state.idmap"
 _NEVER = datetime(1, 1, 1, tzinfo=UTC).timestamp()
@@ -47,6 +47,7 @@ class PublishSource:
     name: str
     properties: Mapping[str, str] | None
     compressor: str = ""
+    project: str = DEFAULT_PROJECT
 
 
 async def publish(
@@ -64,7 +65,7 @@ async def publish(
         NodeError: Publishing failed. Messages match LXD's.
     """
     container, _, snapshot = source.name.partition("/")
-    id, _container = node.store.view().get_by_name(CONTAINERS, container)
+    id, _container = node.store.view().get_by_name(CONTAINERS, container, source.project)
     async with AsyncExitStack() as locks:
         with interruptible():
             await locks.enter_async_context(node.locks.hold("publish", source.name))
@@ -72,10 +73,10 @@ async def publish(
         if not snapshot:
             readable(node, id)
         instance = _find(node.store.view(), id, snapshot)
-        compressor = source.compressor or node.settings.get("images.compression_algorithm")
+        compressor = source.compressor or node.settings.in_project(wanted.project, "images.compression_algorithm")
         shifted = decode(instance.status.volatile.get(_DISK_IDMAP_KEY, ""))
         try:
-            async with storage.mounted(instance.container.pool, instance.name) as volume:
+            async with storage.mounted(instance.container.pool, instance.qualified_name) as volume:
                 text = await trio.to_thread.run_sync(_metadata, volume, instance, source.properties)
                 with interruptible():
                     await pack(
@@ -84,9 +85,7 @@ async def publish(
             await incoming.finish()
         except DriverError as error:
             raise NodeError(str(error)) from None
-        if incoming.fingerprint in {
-            image_fingerprint for image_fingerprint, _image in image_db.all_images(node.store.view())
-        }:
+        if wanted.project in image_db.projects_with(node.store.view(), incoming.fingerprint):
             raise NodeError(f"The image already exists: {incoming.fingerprint}")
         return await images.import_upload(incoming, replace(wanted, times=(time.time(), _NEVER)), requestor)
 

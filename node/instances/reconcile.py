@@ -77,7 +77,7 @@ class ContainerReconciler:
         missing record alone is not enough: the container may keep running here until `lxd-node adopt` recovers it.
         """
         container = self._node.store.view().get(CONTAINERS, id) if id else None
-        is_named = container is not None and (container.pool, container.name) == (pool, name)
+        is_named = container is not None and (container.pool, container.qualified_name) == (pool, name)
         return is_named or await self._storage.shared.is_taken_over(pool, name)
 
     def _may_be_taken_over(self, id: str | None) -> bool:

@@ -13,7 +13,8 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux.idmap import IdMap, decode
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.store.tables import Record, Table, View
+from lxdnode.node.projects.records import qualify, split_qualified
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 
 Phase = Literal["pending", "created", "moving", "deleting"]
 """Lifecycle phase of a container, snapshot or backup.
@@ -33,6 +34,7 @@ class Container(Record, frozen=True):
     """Database record of a container's configuration, keyed by container ID.
 
     Attributes:
+        name: Name within the project.
         member: ID of the cluster member that holds the container.
         operation: ID of the operation that is creating or moving the container.
         incarnation: Incarnation of the daemon that is creating a pending container.
@@ -59,6 +61,12 @@ class Container(Record, frozen=True):
     volume: dict[str, str] = {}
     volume_description: str = ""
     created_at: float = 0.0
+    project: str = DEFAULT_PROJECT
+
+    @property
+    def qualified_name(self) -> str:
+        """The name that is unique across projects. Use it for everything on the host, and in the log."""
+        return qualify(self.project, self.name)
 
 
 class Allocation(Record, frozen=True):
@@ -176,8 +184,18 @@ class Expanded:
 
     @property
     def name(self) -> str:
-        """The container's name."""
+        """The container's name within its project."""
         return self.container.name
+
+    @property
+    def project(self) -> str:
+        """The container's project."""
+        return self.container.project
+
+    @property
+    def qualified_name(self) -> str:
+        """The name that is unique across projects. Use it for everything on the host, and in the log."""
+        return self.container.qualified_name
 
     @property
     def effective_devices(self) -> Devices:
@@ -202,6 +220,12 @@ def check_created(container: Container) -> None:
         raise NodeError("Container is busy running a move operation")
     if container.phase != "created":
         raise NodeError(f"Container '{container.name}' is being created or deleted")
+
+
+def find_qualified(view: View, qualified_name: str) -> str | None:
+    """Return the ID of the container that has a qualified name, such as that of a volume or a process, or None."""
+    project, name = split_qualified(qualified_name)
+    return view.find(KIND, name, project)
 
 
 def expand(view: View, id: str) -> Expanded:

@@ -18,6 +18,7 @@ from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Expanded
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -35,16 +36,16 @@ class Renames:
         self._in_progress: set[str] = set()
         """IDs of the containers that are being renamed."""
 
-    async def rename(self, instance: Expanded, new: str, requestor: str) -> None:
-        """Rename a stopped container, along with its volume and logs."""
+    async def rename(self, instance: Expanded, new: str, requestor: str, project: str = "") -> None:
+        """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
         if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
             raise NodeError(db.RENAME_RUNNING_ERROR)
-        self._node.store.dry_run(lambda tx: db.rename(tx, instance.id, new))
+        self._node.store.dry_run(lambda tx: db.rename(tx, instance.id, new, project))
         for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, instance.id)):
             await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
         self._in_progress.add(instance.id)
         try:
-            await self._rename(instance, new, requestor)
+            await self._rename(instance, project or instance.project, new, requestor)
         # Not on cancellation: the volume may keep the new name until the next daemon process recovers it.
         except Exception:
             self._in_progress.discard(instance.id)
@@ -54,8 +55,8 @@ class Renames:
         finally:
             self._in_progress.discard(instance.id)
 
-    async def _rename(self, instance: Expanded, new: str, requestor: str) -> None:
-        id, old, pool = instance.id, instance.name, instance.container.pool
+    async def _rename(self, instance: Expanded, project: str, name: str, requestor: str) -> None:
+        id, old, new, pool = instance.id, instance.qualified_name, qualify(project, name), instance.container.pool
         write = partial(self._node.store.transact, requestor=requestor, request=f"rename container {old}")
         await write(
             partial(name_reservations.reserve, id=id, name=new), undo=Rollback()
@@ -64,9 +65,11 @@ class Renames:
         async with Rollback() as undo:
             undo.add(f"rename the volume back to {old}", self._root_volumes.recover_rename, id)
             await self._root_volumes.rename(id, pool, old, new)
-            renamed = replace(instance, container=msgspec.structs.replace(instance.container, name=new))
+            renamed = replace(
+                instance, container=msgspec.structs.replace(instance.container, name=name, project=project)
+            )
             async with self._runner.maas.changing(instance, renamed):
-                await write(partial(db.rename, id=id, new=new), undo=undo)
+                await write(partial(db.rename, id=id, new=name, project=project), undo=undo)
         self._root_volumes.clear_intent(id)
 
     async def retry_rollback(self, id: str) -> None:

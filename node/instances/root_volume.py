@@ -61,7 +61,7 @@ class RootVolumes:
             NodeError: An orphaned volume with this name exists. Orphaned volumes are never deleted automatically.
         """
         container = instance.container
-        volume = Volume(Kind.CONTAINER, instance.name)
+        volume = Volume(Kind.CONTAINER, instance.qualified_name)
         driver = self._storage.driver(container.pool)
         if await driver.has_volume(volume):
             raise NodeError(
@@ -72,11 +72,11 @@ class RootVolumes:
             created_snapshots = await _source_snapshots(origin, container.pool)
         snapshots = tuple(snapshot.name for snapshot in created_snapshots)
         for snapshot in snapshots:
-            await self._storage.snapshots.check_no_orphan(container.pool, instance.name, snapshot)
+            await self._storage.snapshots.check_no_orphan(container.pool, instance.qualified_name, snapshot)
         self._node.local_state.put(
-            VOLUMES, instance.id, VolumeIntent("create", container.pool, instance.name, snapshots=snapshots)
+            VOLUMES, instance.id, VolumeIntent("create", container.pool, instance.qualified_name, snapshots=snapshots)
         )
-        if (paths := self._runner.paths(instance.name)).logs.exists():
+        if (paths := self._runner.paths(instance.qualified_name)).logs.exists():
             await trio.to_thread.run_sync(paths.remove_logs)
         async with Rollback() as undo:
             undo.add("delete the intent record", self.clear_intent, instance.id)
@@ -90,7 +90,7 @@ class RootVolumes:
         return created_snapshots
 
     async def _fill(self, instance: Expanded, origin: ContainerSource) -> None:
-        storage, pool, name, size = self._storage, instance.container.pool, instance.name, root_size(instance)
+        storage, pool, name, size = self._storage, instance.container.pool, instance.qualified_name, root_size(instance)
         match origin:
             case source.CopySource():
                 await self._copy(pool, name, size, origin)
@@ -98,7 +98,9 @@ class RootVolumes:
                 async with self._node.locks.hold(id, "copy"):
                     copied = intents.current(self._node, id)
                     snapshot_db.find(self._node.store.view(), id, snapshot)  # It may have been deleted meanwhile.
-                    await storage.snapshots.copy_to_container(pool, name, copied.pool, copied.name, snapshot, size)
+                    await storage.snapshots.copy_to_container(
+                        pool, name, copied.pool, copied.qualified_name, snapshot, size
+                    )
             case source.MigrationSource():
                 await origin.sink.fill(pool, name, size)
             case source.BackupSource():
@@ -143,7 +145,9 @@ class RootVolumes:
             return
         if self.has_pending_rename(instance.id):  # A container has only one volume intent record.
             raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
-        self._node.local_state.put(VOLUMES, instance.id, VolumeIntent("resize", instance.container.pool, instance.name))
+        self._node.local_state.put(
+            VOLUMES, instance.id, VolumeIntent("resize", instance.container.pool, instance.qualified_name)
+        )
         try:
             yield
         finally:
@@ -157,16 +161,16 @@ class RootVolumes:
         """Set the root volume's quota. The size is not enforced if the storage driver has no quota support."""
         driver = self._storage.driver(container.pool)
         if driver.capabilities.quotas:
-            await driver.set_quota(Volume(Kind.CONTAINER, container.name, container.volume), parse_size(size))
+            await driver.set_quota(Volume(Kind.CONTAINER, container.qualified_name, container.volume), parse_size(size))
 
     async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
         """Delete a container's local data and the named snapshots. Its logs are kept until they expire."""
-        await self._storage.delete_container(container.pool, container.name, snapshots)
-        await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.name)
+        await self._storage.delete_container(container.pool, container.qualified_name, snapshots)
+        await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.qualified_name)
 
     async def acquire_shared(self, container: Container, snapshots: Iterable[str]) -> None:
         """Activate on this host the volumes of a container in a shared pool that another member was using."""
-        storage, pool, name = self._storage, container.pool, container.name
+        storage, pool, name = self._storage, container.pool, container.qualified_name
         await storage.shared.acquire(pool, name, snapshots)
         storage.link(name, storage.container_path(pool, name))
         storage.snapshots.link(pool, name)
@@ -177,10 +181,10 @@ class RootVolumes:
         Volumes in a shared pool are kept.
         """
         if self._storage.shared.is_shared(container.pool):
-            await self._storage.shared.release(container.pool, container.name, snapshots)
-            self._storage.unlink(container.name)
-            self._storage.snapshots.link(container.pool, container.name)
-            await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.name)
+            await self._storage.shared.release(container.pool, container.qualified_name, snapshots)
+            self._storage.unlink(container.qualified_name)
+            self._storage.snapshots.link(container.pool, container.qualified_name)
+            await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.qualified_name)
         else:
             await self.remove(container, snapshots)
 
@@ -193,7 +197,7 @@ class RootVolumes:
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""
         container, size = instance.container, root_size(instance)
-        await self._storage.copy_container(pool, instance.name, container, list(snapshots), size)
+        await self._storage.copy_container(pool, instance.qualified_name, container, list(snapshots), size)
         await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
 
     async def sync_to_disk(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
@@ -208,8 +212,10 @@ class RootVolumes:
         The container itself must be in another pool.
         """
         await self._storage.delete_container(pool, name, snapshots)
-        self._storage.link(container.name, self._storage.container_path(container.pool, container.name))
-        self._storage.snapshots.link(container.pool, container.name)
+        self._storage.link(
+            container.qualified_name, self._storage.container_path(container.pool, container.qualified_name)
+        )
+        self._storage.snapshots.link(container.pool, container.qualified_name)
 
     def snapshot_names(self, id: str) -> list[str]:
         """Return the names of a container's snapshots in any phase, oldest first."""
@@ -253,7 +259,7 @@ class RootVolumes:
             stale_name = new if snapshot.name == old else old
             if stale_name not in self.snapshot_names(intent.container):
                 await self._storage.snapshots.recover_rename(
-                    owner.pool, (owner.name, stale_name), (owner.name, snapshot.name)
+                    owner.pool, (owner.qualified_name, stale_name), (owner.qualified_name, snapshot.name)
                 )
         self._node.local_state.delete(intents.SNAPSHOTS, id, durably=True)
 
@@ -284,10 +290,12 @@ class RootVolumes:
 
     async def _recover_intent(self, id: str, intent: VolumeIntent, container: Container | None) -> None:
         if intent.work == "rename" and container is not None and container.pool == intent.pool:
-            stale_name = intent.new if container.name == intent.name else intent.name
+            stale_name = intent.new if container.qualified_name == intent.name else intent.name
             if not self._is_claimed(id, intent.pool, stale_name):
-                await self._storage.recover_rename(intent.pool, stale_name, container.name, self.snapshot_names(id))
-                await trio.to_thread.run_sync(self._runner.rename, stale_name, container.name)
+                await self._storage.recover_rename(
+                    intent.pool, stale_name, container.qualified_name, self.snapshot_names(id)
+                )
+                await trio.to_thread.run_sync(self._runner.rename, stale_name, container.qualified_name)
         elif intent.work == "create" and (container is None or container.phase == "pending"):
             await self._remove_unless_name_reused(id, intent)
         elif intent.work == "resize" and container is not None:

@@ -7,6 +7,7 @@ from lxdnode.node.images.records import Remote
 from lxdnode.node.instances.migrations.sink import ContainerSink
 from lxdnode.node.instances.records import Container, Snapshot
 from lxdnode.node.migration.messages import Subvolume
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +35,7 @@ class ImageSource(ContainerSource):
     """Container source: an image in this cluster, identified by its full fingerprint."""
 
     fingerprint: str
+    project: str = DEFAULT_PROJECT
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -96,10 +96,14 @@ def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[st
     }
 
 
-async def local_states(node: Node, runner: Runner, view: View) -> States:
-    """Return the states of this member's containers, omitting any that exit or time out while being read."""
+async def local_states(node: Node, runner: Runner, view: View, project: str | None = None) -> States:
+    """Return the states of this member's containers, omitting any that exit or time out while being read.
+
+    `project` selects one project, and None all of them.
+    """
     host_interfaces = await trio.to_thread.run_sync(interface_names)
-    ids = (id for id, container in view.all(CONTAINERS) if container.member == node.member)
+    containers = view.all(CONTAINERS) if project is None else view.in_project(CONTAINERS, project)
+    ids = (id for id, container in containers if container.member == node.member)
     return await read_each(ids, lambda id: read(runner, expand(view, id), host_interfaces))
 
 
@@ -137,13 +141,17 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
     return results
 
 
-async def states_by_member(node: Node, runner: Runner, view: View, members: Collection[int]) -> dict[int, States]:
+async def states_by_member(
+    node: Node, runner: Runner, view: View, members: Collection[int], project: str | None = None
+) -> dict[int, States]:
     """Query members in parallel for their container states. Members that are or become unreachable are omitted."""
     by_member: dict[int, States] = {}
 
     async def query(number: int) -> None:
         try:
-            by_member[number] = (await node.peers.query(number, PATH)).metadata()
+            by_member[number] = (
+                await node.peers.query(number, PATH if project is None else f"{PATH}?project={project}")
+            ).metadata()
         except NodeError as error:
             logger.warning("omitting a member's container states from listing", member=number, error=str(error))
 
@@ -151,5 +159,5 @@ async def states_by_member(node: Node, runner: Runner, view: View, members: Coll
         for number in set(members) & node.members.reachable() - {node.member}:
             nursery.start_soon(query, number)
         if node.member in members:
-            by_member[node.member] = await local_states(node, runner, view)
+            by_member[node.member] = await local_states(node, runner, view, project)
     return by_member

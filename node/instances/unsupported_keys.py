@@ -74,7 +74,9 @@ def check_start(instance: Expanded) -> None:
     """
     check_restrictions(instance)
     for setting in find(instance.config, instance.devices):
-        logger.warning("unsupported configuration key has no effect", container=instance.name, key=str(setting))
+        logger.warning(
+            "unsupported configuration key has no effect", container=instance.qualified_name, key=str(setting)
+        )
 
 
 def check_restrictions(instance: Expanded) -> None:

@@ -4,7 +4,7 @@ Unsupported keys that a container brought from a newer server are preserved.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -23,11 +23,13 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project, qualify
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 
 _NAME = re.compile(r"[A-Za-z](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
+_MAX_NAME_LENGTH = 63
 LocalConfig = tuple[Config, Devices]
 """The local configuration and devices of a container."""
 EMPTY_LOCAL_CONFIG: LocalConfig = ({}, {})
@@ -35,7 +37,13 @@ _NO_POOL = "The container's root device is missing the pool property."
 
 
 def validate_and_expand(
-    view: View, config: Config, devices: Devices, profiles: list[Any], previous: LocalConfig, pools: Path | None
+    view: View,
+    project: str,
+    config: Config,
+    devices: Devices,
+    profiles: list[Any],
+    previous: LocalConfig,
+    pools: Path | None,
 ) -> tuple[Config, Devices]:
     """Validate a container's local and expanded configuration, and return the expanded config and devices.
 
@@ -58,7 +66,7 @@ def validate_and_expand(
         if device["type"] == "disk" and device.get("pool"):
             _check_pool(view, device["pool"])
             if device.get("source"):
-                volumes_db.check_disk(view, device)
+                volumes_db.check_disk(view, project, device)
     return expanded, expanded_devices
 
 
@@ -78,13 +86,20 @@ def check_name(name: str, message: str = "Container name isn't a valid hostname.
         raise NodeError(message)
 
 
+def check_name_in_project(project: str, name: str, message: str = "Invalid container name") -> None:
+    """Check a container name like `check_name`, and check that its qualified name is short enough for DNS."""
+    check_name(name, message)
+    if (excess := len(qualify(project, name)) - _MAX_NAME_LENGTH) > 0:
+        raise NodeError(f'{message}: in project "{project}", it can have at most {len(name) - excess} characters')
+
+
 def reject_snapshot_name(name: str) -> None:
     """Raise Invalid if a container name contains a slash, which is reserved for snapshots."""
     if "/" in name:
         raise Invalid("Invalid container name: '/' is reserved for snapshots")
 
 
-def find_profiles_for_create(view: View, names: list[str]) -> list[tuple[str, Profile]]:
+def find_profiles_for_create(view: View, project: str, names: list[str]) -> list[tuple[str, Profile]]:
     """Return (ID, record) for each profile requested for a new container, in order.
 
     Raises:
@@ -95,22 +110,33 @@ def find_profiles_for_create(view: View, names: list[str]) -> list[tuple[str, Pr
     profile_records = []
     for name in names:
         try:
-            profile_records.append(view.get_by_name(PROFILES, name))
+            profile_records.append(view.get_by_name(PROFILES, name, effective_project(view, project, PROFILES_FEATURE)))
         except NotFound:
             raise Invalid(f"Requested profile '{name}' doesn't exist") from None
     return profile_records
 
 
-def find_profiles_for_update(view: View, profiles: list[str]) -> list[Any]:
+def find_profiles_for_update(view: View, project: str, profiles: list[str]) -> list[Any]:
     """Return (ID, record) for each profile requested in a container update, in order.
 
     Raises:
         NodeError: A profile is listed twice or does not exist.
     """
     for name in profiles:
-        if view.find("profile", name) is None:
+        if not profile_ids(view, project, [name]):
             raise NodeError(f"Profile doesn't exist: {name}")
-    return find_profiles_for_create(view, profiles)
+    return find_profiles_for_create(view, project, profiles)
+
+
+def profile_ids(view: View, project: str, names: Iterable[str]) -> list[str]:
+    """Return the IDs of the named profiles for a container in `project`, skipping those that do not exist."""
+    owner = effective_project(view, project, PROFILES_FEATURE)
+    return [id for name in names if (id := view.find(PROFILES.kind, name, owner)) is not None]
+
+
+def default_profile(view: View, project: str) -> Profile:
+    """Return the default profile of the containers in a project."""
+    return view.get_by_name(PROFILES, "default", effective_project(view, project, PROFILES_FEATURE))[1]
 
 
 def check_any_pool_exists(view: View) -> None:

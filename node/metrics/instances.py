@@ -10,7 +10,7 @@ from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
 from lxdnode.node.metrics.exposition import Samples
-from lxdnode.node.store.tables import PROJECT
+from lxdnode.node.projects.records import split_qualified
 
 _DISK_METRICS = (
     "lxd_disk_read_bytes_total",
@@ -24,7 +24,7 @@ _NETWORK_METRICS = tuple(f"lxd_network_{field}_total" for field in container_sta
 
 @dataclass(frozen=True)
 class Reading:
-    """The statistics of a container, with its name and the `source` of each disk device by mount point."""
+    """The statistics of a container, with its qualified name and the `source` of each disk device by mount point."""
 
     name: str
     sources: Mapping[str, str]
@@ -52,7 +52,7 @@ def add_samples(samples: Samples, readings: list[Reading]) -> None:
     """Add the samples of containers. This call blocks."""
     disk_names = container_stats.block_device_names()
     for reading in readings:
-        stats, instance = reading.stats, (PROJECT, reading.name, "container")
+        stats, instance = reading.stats, (*split_qualified(reading.name), "container")
         samples.add("lxd_procs_total", stats.processes, *instance)
         for cpu, time in stats.cpus.items():
             samples.add("lxd_cpu_seconds_total", time.user, *instance, str(cpu), "user")
@@ -66,7 +66,7 @@ def add_samples(samples: Samples, readings: list[Reading]) -> None:
             for metric, value in zip(_NETWORK_METRICS, counters, strict=True):
                 samples.add(metric, value, *instance, device)
         for path, file_system in stats.file_systems.items():
-            labels = (PROJECT, reading.name, reading.sources[path], file_system.type, path)
+            labels = (*split_qualified(reading.name), reading.sources[path], file_system.type, path)
             samples.add("lxd_filesystem_avail_bytes", file_system.available, *labels)
             samples.add("lxd_filesystem_free_bytes", file_system.free, *labels)
             samples.add("lxd_filesystem_size_bytes", file_system.size, *labels)

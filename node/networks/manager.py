@@ -25,7 +25,9 @@ from lxdnode.node.networks import db, used_by
 from lxdnode.node.networks.records import NETWORKS, NOUN, Network
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -217,8 +219,10 @@ class Networks(ResourceReconciler[Network]):
             self._running.pop(name, None)
         await self.await_changed(id)
 
-    def leases(self, name: str) -> list[dict[str, str]]:
-        """Return a network's DHCP leases: the static leases of all containers, then the dynamic leases on this host.
+    def leases(self, name: str, project: str = DEFAULT_PROJECT) -> list[dict[str, str]]:
+        """Return a project's DHCP leases: the static leases of its containers, then the dynamic leases on this host.
+
+        Leases of unknown MAC addresses count as part of the default project.
 
         Raises:
             NotFound: The network is not managed.
@@ -228,10 +232,11 @@ class Networks(ResourceReconciler[Network]):
         if db.find_id(view, name) is None:
             raise NotFound("Leases not found: only managed networks have DHCP leases")
         _id, record = view.get_by_name(NETWORKS, name)
+        nics = [nic for nic in used_by.nics(view) if nic.parent == name and nic.type == "bridged"]
+        projects = {nic.hwaddr: split_qualified(nic.container)[0] for nic in nics}
         static = [
             leases.Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")
-            for nic in used_by.nics(view)
-            if nic.parent == name and nic.type == "bridged"
+            for nic in nics
             for address in (nic.ipv4, nic.ipv6)
             if address
         ]
@@ -241,7 +246,8 @@ class Networks(ResourceReconciler[Network]):
             raise Invalid(str(error)) from None
         known = {(lease.hwaddr, lease.address) for lease in static}
         all_leases = [*static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
-        return [asdict(lease) for lease in all_leases]
+        own = (lease for lease in all_leases if projects.get(lease.hwaddr, DEFAULT_PROJECT) == project)
+        return [asdict(lease) | {"hostname": lease.hostname.removeprefix(qualify(project, ""))} for lease in own]
 
 
 def _move(old: Bridge, new: Bridge) -> None:

@@ -28,7 +28,11 @@ _NONE_HELD: HeldAddresses = MappingProxyType({})
 
 @dataclass(frozen=True)
 class Nic:
-    """A container NIC, with its parent interface on the host and the addresses for its DHCP leases."""
+    """A container NIC, with its parent interface on the host and the addresses for its DHCP leases.
+
+    `container` is the qualified name, which is also the DNS name. `NAME.PROJECT` was rejected: dnsmasq ignores the part
+    after the dot, so containers of the same name would take each other's record.
+    """
 
     container: str
     device: str
@@ -48,7 +52,7 @@ def nics(view: View) -> Iterator[Nic]:
 def nics_of(instance: Expanded) -> Iterator[Nic]:
     """Yield the NICs of one container."""
     for name, device in instance.effective_devices.items():
-        if nic := describe(instance.name, name, device, instance.local.get(f"volatile.{name}.hwaddr", "")):
+        if nic := describe(instance.qualified_name, name, device, instance.local.get(f"volatile.{name}.hwaddr", "")):
             yield nic
 
 

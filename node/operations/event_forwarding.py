@@ -21,6 +21,7 @@ from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import SUCCESS, lost_operation, parse_id
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -41,14 +42,15 @@ class _Message(msgspec.Struct):
     type: str
     timestamp: str
     metadata: dict[str, Any]
+    project: str = DEFAULT_PROJECT
 
 
 class _Feed:
-    """State of one peer's event feed: whether it is connected, and the IDs of the peer's running operations."""
+    """State of one peer's event feed: whether it is connected, and its running operations' projects by ID."""
 
     def __init__(self) -> None:
         self.live = trio.Event()
-        self.running: set[str] = set()
+        self.running: dict[str, str] = {}
 
 
 class EventForwarder:
@@ -71,7 +73,7 @@ class EventForwarder:
                 await self._feed(number).live.wait()
 
     async def operations(self) -> list[dict[str, Any]]:
-        """Return the operations of all other reachable members, as API objects."""
+        """Return the operations of all other reachable members, as API objects with a `project` field."""
         operations: list[dict[str, Any]] = []
 
         async def ask(number: int) -> None:
@@ -157,17 +159,17 @@ class EventForwarder:
 
     def _relay(self, number: int, feed: _Feed, message: _Message) -> None:
         if message.type == "operation":
-            self._track_operation(feed, message.metadata)
-        self._publish(number, message.type, message.timestamp, message.metadata)
+            self._track_operation(feed, message.metadata, message.project)
+        self._publish(number, message.type, message.timestamp, message.metadata, message.project)
 
-    def _publish(self, number: int, type: str, timestamp: str, metadata: dict[str, Any]) -> None:
-        self._events.relay(number, name_of(self._store.view(), number), type, timestamp, metadata)
+    def _publish(self, number: int, type: str, timestamp: str, metadata: dict[str, Any], project: str) -> None:
+        self._events.relay(number, name_of(self._store.view(), number), type, timestamp, metadata, project)
 
-    def _track_operation(self, feed: _Feed, operation: dict[str, Any]) -> None:
+    def _track_operation(self, feed: _Feed, operation: dict[str, Any], project: str) -> None:
         if operation["status_code"] >= SUCCESS:
-            feed.running.discard(operation["id"])
+            feed.running.pop(operation["id"], None)
         else:
-            feed.running.add(operation["id"])
+            feed.running[operation["id"]] = project
 
     async def _resync_operations(self, number: int, feed: _Feed) -> None:
         """Publish the current state of a member's operations after connecting to it.
@@ -176,13 +178,14 @@ class EventForwarder:
         """
         current = await self._operations_of(number)
         ids = {operation["id"] for operation in current}
-        for id in feed.running - ids:
+        for id in feed.running.keys() - ids:
             self._report_lost(
                 number, feed, id, "the operation finished while its member was unreachable: its outcome is unknown"
             )
         for operation in current:
-            self._track_operation(feed, operation)
-            self._publish(number, "operation", operation["updated_at"], operation)
+            project = operation.pop("project")
+            self._track_operation(feed, operation, project)
+            self._publish(number, "operation", operation["updated_at"], operation, project)
 
     def _fail_lost(self, number: int, feed: _Feed) -> bool:
         """Report operations as failed if their member has restarted, gone offline or been removed.
@@ -207,13 +210,14 @@ class EventForwarder:
         return age > self._settings.number("cluster.offline_threshold")
 
     def _report_lost(self, number: int, feed: _Feed, id: str, message: str) -> None:
-        feed.running.discard(id)
+        project = feed.running.pop(id)
         operation = lost_operation(id, message)
-        self._publish(number, "operation", operation["updated_at"].isoformat(), operation)
+        self._publish(number, "operation", operation["updated_at"].isoformat(), operation, project)
 
     async def _operations_of(self, number: int) -> list[dict[str, Any]]:
         response = await self._peers.query(number, "/1.0/operations?recursion=1")
-        return [operation for of_status in response.metadata().values() for operation in of_status]
+        listed = (operation for of_status in response.metadata().values() for operation in of_status)
+        return [{"project": DEFAULT_PROJECT} | operation for operation in listed]  # Older members omit the project.
 
 
 async def _keep_alive(socket: WebSocketConnection) -> None:

@@ -4,7 +4,7 @@ Publishing never blocks: a listener that falls too far behind is disconnected.
 """
 
 import json
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
@@ -16,7 +16,8 @@ import trio
 from lxdnode.node.history.history import Gap, History
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.store.tables import PROJECT
+from lxdnode.node.projects.records import project_of_url
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.raft.fsm.transaction import Event
 from lxdnode.raft.fsm.watch import Change
 from lxdnode.raft.node import RaftNode
@@ -36,13 +37,18 @@ _encoder = msgspec.json.Encoder()
 class Listener:
     """An event subscriber. Iterating yields JSON messages, and ends if the subscriber falls too far behind."""
 
-    def __init__(self, types: frozenset[str], local: bool) -> None:
+    def __init__(self, types: frozenset[str], local: bool, project: str | None = None) -> None:
         self.types = types
+        self.project = project
         self.local = local
         self._send, self._receive = trio.open_memory_channel[str](QUEUE_LIMIT)
 
     def __aiter__(self) -> trio.MemoryReceiveChannel[str]:
         return self._receive
+
+    def accepts(self, message: Mapping[str, Any]) -> bool:
+        """Return whether an event belongs to this listener's project. Log messages and gaps belong to no project."""
+        return self.project is None or bool(message.get("project", self.project) == self.project)
 
     def offer(self, message: str) -> bool:
         """Queue a message for this listener. If its queue is full, close the listener and return False."""
@@ -75,14 +81,14 @@ class Events:
         return any(not listener.local for listener in self._listeners)
 
     @contextmanager
-    def listen(self, types: frozenset[str], local: bool = False) -> Iterator[Listener]:
+    def listen(self, types: frozenset[str], local: bool = False, project: str | None = None) -> Iterator[Listener]:
         """Subscribe to the given event types for the duration of the block.
 
         `local` is used by other members. It omits relayed events, and the lifecycle events of transactions, which every
-        member emits itself.
+        member emits itself. `project` selects one project, and None all of them.
         """
         self._loop = trio.lowlevel.current_trio_token()
-        listener = Listener(types, local)
+        listener = Listener(types, local, project)
         self._listeners.add(listener)
         self._notify_changed()
         try:
@@ -98,11 +104,11 @@ class Events:
     def operation(self, operation: Operation) -> None:
         """Publish an event for a local operation that was created, updated or finished."""
         if self._listeners:
-            self._publish("operation", operation.render())
+            self._publish("operation", operation.render(), operation.project)
 
     def request_served(self, event: Event) -> None:
         """Publish a lifecycle event that is not part of a transaction. It has no ID and cannot be replayed."""
-        self._publish("lifecycle", _metadata(event))
+        self._publish("lifecycle", _metadata(event), project_of_url(event.source))
 
     def logging(self, _logger: object, method: str, record: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         """structlog processor that publishes every log record as an event, regardless of the log level.
@@ -119,12 +125,13 @@ class Events:
                 self._loop.run_sync_soon(self._publish, "logging", metadata | {"context": context})
         return record
 
-    def relay(self, member: int, location: str, type: str, timestamp: str, metadata: Any) -> None:
+    def relay(self, member: int, location: str, type: str, timestamp: str, metadata: Any, project: str) -> None:
         """Relay an event received from another member to this member's clients."""
-        self._broadcast(type, _message(type, timestamp, metadata, location) | {"node": member}, clients_only=True)
+        message = _message(type, timestamp, metadata, location, project)
+        self._broadcast(type, message | {"node": member}, clients_only=True)
 
-    def _publish(self, type: str, metadata: Any) -> None:
-        self._broadcast(type, _message(type, datetime.now(UTC), metadata, self.location()))
+    def _publish(self, type: str, metadata: Any, project: str = DEFAULT_PROJECT) -> None:
+        self._broadcast(type, _message(type, datetime.now(UTC), metadata, self.location(), project))
 
     def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False) -> None:
         """Send an event to all listeners that have subscribed to its type."""
@@ -132,6 +139,8 @@ class Events:
         for listener in [
             listener for listener in self._listeners if type in listener.types and not (clients_only and listener.local)
         ]:
+            if not listener.accepts(message):
+                continue
             text = text or encode(message)
             if not listener.offer(text):
                 self._listeners.discard(listener)
@@ -157,12 +166,13 @@ def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator
     for number, event in enumerate(item.events):
         if (item.index, number) > after:
             at = datetime.fromtimestamp(item.at, UTC)
-            yield _message("lifecycle", at, _metadata(event), event.location) | {"id": f"{item.index}.{number}"}
+            message = _message("lifecycle", at, _metadata(event), event.location, project_of_url(event.source))
+            yield message | {"id": f"{item.index}.{number}"}
 
 
-def _message(type: str, timestamp: datetime | str, metadata: Any, location: str) -> dict[str, Any]:
+def _message(type: str, timestamp: datetime | str, metadata: Any, location: str, project: str) -> dict[str, Any]:
     message = {"type": type, "timestamp": timestamp, "metadata": metadata, "location": location}
-    return message if type == "logging" else message | {"project": PROJECT}
+    return message if type == "logging" else message | {"project": project}
 
 
 def _metadata(event: Event) -> dict[str, Any]:

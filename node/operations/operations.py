@@ -18,6 +18,7 @@ from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secr
 from lxdnode.node.operations import cancellation
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.store import in_doubt
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 logger = structlog.get_logger(__name__)
 
@@ -68,8 +69,10 @@ class Operation:
         requestor: str,
         caller: Caller | None,
         publish: Publish,
+        project: str = DEFAULT_PROJECT,
     ) -> None:
         self.id = id
+        self.project = project
         self.kind = kind
         self.description = description
         self.resources = resources
@@ -188,7 +191,7 @@ class Operation:
                     logger.warning("cancelled operation was not rolled back completely", **self._summary(), reason=note)
                 return
             fault = {"exc_info": error} if is_internal_error(cause) else {}
-            names = [url.rpartition("/")[2] for url in self._summary()["objects"]]
+            names = [url.partition("?")[0].rpartition("/")[2] for url in self._summary()["objects"]]
             self._end(FAILURE, error_message(cause, " ".join([self.description, *names])))
             logger.warning("operation failed", **self._summary(), reason=self.err, **fault)
         except trio.Cancelled:
@@ -263,6 +266,7 @@ class Operations:
         deferred_cancel: bool = False,
         requestor: str = "",
         caller: Caller | None = None,
+        project: str = DEFAULT_PROJECT,
     ) -> Operation:
         """Create an operation and start it immediately.
 
@@ -274,6 +278,7 @@ class Operations:
             deferred_cancel: Let a client cancel, taking effect only at the cancellation points in `run`.
             requestor: The requestor.
             caller: The operation's secrets are valid only while this caller is trusted.
+            project: The project in which the operation is listed and its events are published.
         """
         if kind == "token" and metadata is None:
             metadata = {"secret": new_secret()}
@@ -289,6 +294,7 @@ class Operations:
             requestor,
             caller,
             self._publish,
+            project,
         )
         if cancel and run is not None:
             run = partial(_run_interruptibly, run)

@@ -12,6 +12,7 @@ from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError
 from lxdnode.node.instances.records import CONTAINERS, Container, expand
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
+from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
 from lxdnode.node.store.tables import Tx, View
 
 Devices = Mapping[str, Mapping[str, str]]
@@ -46,20 +47,21 @@ def create(tx: Tx, profile: Profile) -> str:
         check_content(profile, Profile(name=profile.name))
     except ValueError as error:
         raise Invalid(str(error)) from None
-    if tx.find(KIND, profile.name) is not None:
+    check_has_feature(tx, profile.project, PROFILES_FEATURE)
+    if tx.find(KIND, profile.name, profile.project) is not None:
         raise Invalid("The profile already exists")
     id = str(uuid.uuid4())
-    tx.register_name(KIND, profile.name, id)
+    tx.register_name(KIND, profile.name, id, project=profile.project)
     tx.put(PROFILES, id, profile)
     return id
 
 
-def replace(tx: Tx, name: str, description: str, config: Mapping[str, str], devices: Devices) -> str:
+def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[str, str], devices: Devices) -> str:
     """Replace a profile's description, configuration and devices, and return its ID.
 
     As in LXD, invalid content results in status 500 rather than 400.
     """
-    id, profile = tx.get_by_name(PROFILES, name)
+    id, profile = tx.get_by_name(PROFILES, name, project)
     changed = _with_content(msgspec.structs.replace(profile, description=description), config, devices)
     try:
         check_content(changed, profile)
@@ -88,11 +90,11 @@ def _check_root_disks(tx: Tx, id: str) -> None:
 
 
 def containers_using(view: View, id: str) -> list[tuple[str, Container]]:
-    """Return (ID, record) for each container that uses a profile, sorted by name."""
+    """Return (ID, record) for each container that uses a profile, sorted by project and name."""
     users = (user.partition(":") for user in view.users(PROFILES.reference(id)))
     containers = [(id, view.get(CONTAINERS, id)) for kind, _, id in users if kind == "container"]
     existing = [(id, container) for id, container in containers if container is not None]
-    return sorted(existing, key=lambda pair: pair[1].name)
+    return sorted(existing, key=lambda pair: (pair[1].project, pair[1].name))
 
 
 def _with_content(profile: Profile, config: Mapping[str, str], devices: Devices) -> Profile:
@@ -100,25 +102,25 @@ def _with_content(profile: Profile, config: Mapping[str, str], devices: Devices)
     return msgspec.structs.replace(profile, config=without_empty(config), devices=filled_devices)
 
 
-def rename(tx: Tx, name: str, new: str) -> None:
+def rename(tx: Tx, project: str, name: str, new: str) -> None:
     """Rename a profile."""
     if name == DEFAULT:
         raise Forbidden("The 'default' profile cannot be renamed")
     check_name(new)
-    id, profile = tx.get_by_name(PROFILES, name)
-    if tx.find(KIND, new) is not None:
+    id, profile = tx.get_by_name(PROFILES, name, project)
+    if tx.find(KIND, new, project) is not None:
         raise AlreadyExists(f"Name '{new}' already in use")
-    tx.release_name(KIND, name)
-    tx.register_name(KIND, new, id)
+    tx.release_name(KIND, name, project)
+    tx.register_name(KIND, new, id, project=project)
     tx.put(PROFILES, id, msgspec.structs.replace(profile, name=new))
 
 
-def remove(tx: Tx, name: str) -> None:
+def remove(tx: Tx, project: str, name: str) -> None:
     """Delete a profile that is not in use."""
     if name == DEFAULT:
         raise Forbidden("The 'default' profile cannot be deleted")
-    id, _profile = tx.get_by_name(PROFILES, name)
+    id, _profile = tx.get_by_name(PROFILES, name, project)
     if tx.users(PROFILES.reference(id)):
         raise Invalid("Profile is currently in use: remove it from its containers first")
-    tx.release_name(KIND, name)
+    tx.release_name(KIND, name, project)
     tx.delete(PROFILES, id)

@@ -1,6 +1,7 @@
 """Read a member's effective server configuration from the local database."""
 
 from lxdnode.drivers.config import Key, is_true
+from lxdnode.node.projects.records import project_setting
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, METRICS_ADDRESS, METRICS_AUTHENTICATION, SERVER_KEYS
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, member_group
 from lxdnode.node.store.store import Store
@@ -37,6 +38,10 @@ class Settings:
     def get(self, name: str) -> str:
         """Return the value of a server configuration key, or its default."""
         return value_of(self._store.view(), self._store.member, name)
+
+    def in_project(self, project: str, name: str) -> str:
+        """Return the value of a server configuration key, unless the project overrides it."""
+        return project_setting(self._store.view(), project, name) or self.get(name)
 
     def number(self, name: str) -> int:
         """Return the value of a server configuration key as an integer."""

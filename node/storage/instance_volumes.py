@@ -10,12 +10,14 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import POOLS as POOLS_DIRECTORY
 from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import Container
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.migration.session import Sink
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -29,7 +31,7 @@ from lxdnode.node.storage.usage_monitor import UsageMonitor
 from lxdnode.node.storage.volume_copies import VolumeCopies
 from lxdnode.node.storage.volume_migrations import VolumeMigrations
 from lxdnode.node.storage.volumes import Volumes
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 
 class ImageVolumes:
@@ -56,13 +58,18 @@ class ImageVolumes:
         """Return an image's volume in a pool, creating it if necessary. Concurrent callers share one creation."""
         pool_id, _record = self._node.store.view().get_by_name(POOLS, pool)
         async with self._node.locks.hold(f"image:{fingerprint}:{pool}", "unpack"):
-            id = volumes_db.ids_by_member(self._node.store.view(), pool_id, fingerprint, "image").get(self._node.member)
+            id = self._find(pool_id, fingerprint)
             if id and not await self._volumes.exists(pool, fingerprint):  # It was deleted manually.
                 await self._volumes.delete(pool, id, self._requestor)
                 id = None
             if id is None:
                 await self._volumes.unpack(pool, await self.content(fingerprint), self._requestor)
         return Volume(Kind.IMAGE, fingerprint)
+
+    def _find(self, pool_id: str, fingerprint: str) -> str | None:
+        """Return the ID of this member's volume of an image in a pool, or None."""
+        ids = volumes_db.ids_by_member(self._node.store.view(), pool_id, DEFAULT_PROJECT, fingerprint, "image")
+        return ids.get(self._node.member)
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler that deletes this member's volumes of deleted images."""
@@ -76,13 +83,12 @@ class ImageVolumes:
         return {volume.name for volume in volumes if volume.kind == "image"}
 
     async def reconcile(self, fingerprint: str) -> None:
-        """Delete this member's volumes of an image, if the image has been deleted."""
+        """Delete this member's volumes of an image, if no project has the image any more."""
         view = self._node.store.view()
-        image = view.get(IMAGES, fingerprint)
-        if image is not None and image.phase == "created":
+        if image_db.projects_with(view, fingerprint):
             return
         for pool_id, pool in view.all(POOLS):
-            if id := volumes_db.ids_by_member(view, pool_id, fingerprint, "image").get(self._node.member):
+            if id := self._find(pool_id, fingerprint):
                 async with self._pools.mount_lock(pool.name):
                     await self._volumes.delete(pool.name, id, self._requestor)
 
@@ -125,7 +131,11 @@ class Storage(Pools):
     def custom_volumes(self, view: View, number: int) -> list[str]:
         """Return the sorted names of a member's custom volumes."""
         volumes = (volume for pool_id, _pool in view.all(POOLS) for _id, volume in view.all(VOLUMES, pool_id))
-        return sorted(volume.name for volume in volumes if volume.member == number and volume.kind == "custom")
+        return sorted(
+            qualify(volume.project, volume.name)
+            for volume in volumes
+            if volume.member == number and volume.kind == "custom"
+        )
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member still has custom volumes, which would be lost by removing it."""
@@ -222,7 +232,7 @@ class Storage(Pools):
         local_pools = (pool for _id, pool in view.all(POOLS) if pool.member_state(self._node.member).state == "created")
         return [f"storage pool {pool.name}, not mounted" for pool in local_pools if not self.driver_of(pool).is_mounted]
 
-    # Container root volumes. `size` is the future quota, which some drivers need at creation.
+    # Container root volumes, by qualified name. `size` is the future quota, which some drivers need at creation.
 
     async def create_container(self, pool: str, name: str, *, image: str | None = None, size: str = "") -> Path:
         """Create a container's root volume and return its path.
@@ -255,7 +265,7 @@ class Storage(Pools):
         Args:
             freeze: Freezes the source container if it is running.
         """
-        sources, targets = container_volumes(source.name, snapshots), container_volumes(name, snapshots, size)
+        sources, targets = container_volumes(source.qualified_name, snapshots), container_volumes(name, snapshots, size)
         await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), freezer=freeze)
         self._link_all(pool, name)
 
@@ -332,7 +342,9 @@ class Storage(Pools):
 
     async def usage(self, container: Container) -> int | None:
         """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""
-        return await self.driver(container.pool).usage(Volume(Kind.CONTAINER, container.name, container.volume))
+        return await self.driver(container.pool).usage(
+            Volume(Kind.CONTAINER, container.qualified_name, container.volume)
+        )
 
     def container_path(self, pool: str, name: str) -> Path:
         """Return the path of a container's root volume."""

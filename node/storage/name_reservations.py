@@ -10,8 +10,8 @@ import msgspec
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import AlreadyExists, NodeError
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.storage.records import PREFIX, VOLUMES, Pool, Volume, name_index
-from lxdnode.node.store.tables import NAMES, Tx, View, names_group
+from lxdnode.node.storage.records import VOLUMES, Pool, Volume, name_index
+from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
 _RESERVED_NAME_BY_ID = "waiting-volume"
 """Name index from a volume's ID to the new name that is reserved for it."""
@@ -22,23 +22,25 @@ def register(tx: Tx, pool: tuple[str, Pool], id: str, volume: Volume, conflict_m
 
     Raises:
         AlreadyExists: The name is in use. The message is `conflict_message`.
-        NodeError: The volume would have the same path as another one, as with NAME and a `default_NAME` from an earlier
-            version.
+        NodeError: The volume would have the same path as another one, as with NAME in project PROJECT and a
+            `PROJECT_NAME` from an earlier version.
     """
     pool_id, record = pool
     is_shared = volume.kind == "custom" and registry.find(record.driver).is_shared
     members = {volume.member, *(map(int, tx.raw_records(MEMBERS.name, "")) if is_shared else ())}
-    alike = PREFIX + volume.name if volume.prefix else volume.name.removeprefix(PREFIX)
+    path = volume.prefix + volume.name
+    project, alike = (DEFAULT_PROJECT, path) if volume.prefix else volume.name.partition("_")[::2]
     for member in sorted(members):
         kind = name_index(pool_id, msgspec.structs.replace(volume, member=member))
-        if tx.find(kind, volume.name) is not None:
+        if tx.find(kind, volume.name, volume.project) is not None:
             raise AlreadyExists(conflict_message)
-        other = tx.get(VOLUMES, existing, pool_id) if (existing := tx.find(kind, alike)) and existing != id else None
-        if other and other.prefix + alike == volume.prefix + volume.name:
+        existing = tx.find(kind, alike, project)
+        other = tx.get(VOLUMES, existing, pool_id) if existing and existing != id else None
+        if other and other.prefix + alike == path:
             raise NodeError(
                 f'Volume "{volume.name}" would use the same path as existing volume "{alike}". Choose another name'
             )
-    tx.register_name(name_index(pool_id, volume), volume.name, id)
+    tx.register_name(name_index(pool_id, volume), volume.name, id, project=volume.project)
 
 
 def reserve(tx: Tx, pool: tuple[str, Pool], id: str, renamed: Volume) -> None:
@@ -56,14 +58,14 @@ def reserve(tx: Tx, pool: tuple[str, Pool], id: str, renamed: Volume) -> None:
 def release(tx: Tx, pool_id: str, id: str) -> None:
     """Release the name that is reserved for a volume, if any."""
     if (name := tx.find(_RESERVED_NAME_BY_ID, id)) and (volume := tx.get(VOLUMES, id, pool_id)):
-        tx.release_name(name_index(pool_id, volume), name)
+        tx.release_name(name_index(pool_id, volume), name, volume.project)
         tx.release_name(_RESERVED_NAME_BY_ID, id)
 
 
 def is_reserved(view: View, name: str) -> bool:
     """Return whether an on-host volume name, with or without its prefix, is reserved for a rename."""
     return any(
-        name in (reservation.id, PREFIX + reservation.id)
+        reservation.id in (name, name.partition("_")[2])
         for _id, reservation in view.all(NAMES, names_group(_RESERVED_NAME_BY_ID))
     )
 

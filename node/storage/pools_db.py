@@ -12,6 +12,7 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, NOUN, POOLS, VOLUMES, Pool
 from lxdnode.node.store.tables import Tx, View
@@ -144,17 +145,19 @@ def remove(tx: Tx, name: str) -> str:
     if any(volume.kind == "custom" for _id, volume in volumes) or tx.users(POOLS.reference(id)):
         raise Invalid(f'storage pool "{name}" has volumes attached to it')
     if using := profiles_using(tx, name):
-        raise Invalid("\n".join([f'Storage pool "{name}" has profiles using it:', *using]))
+        raise Invalid(
+            "\n".join([f'Storage pool "{name}" has profiles using it:', *(qualify(*profile) for profile in using)])
+        )
     for volume_id, _volume in volumes:
         volumes_db.delete_records(tx, id, volume_id)
     definition_db.mark_deleting(NOUN, tx, id)
     return id
 
 
-def profiles_using(view: View, pool: str) -> list[str]:
-    """Return the sorted names of the profiles that have a disk device on a pool."""
+def profiles_using(view: View, pool: str) -> list[tuple[str, str]]:
+    """Return the sorted (project, name) of the profiles that have a disk device on a pool."""
     return sorted(
-        profile.name
+        (profile.project, profile.name)
         for _id, profile in view.all(PROFILES)
         if any(disk.get("type") == "disk" and disk.get("pool") == pool for disk in profile.devices.values())
     )

@@ -11,15 +11,14 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
-from lxdnode.node.store.tables import Record, Table
+from lxdnode.node.projects.records import qualify
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table
 
 VolumeKind = Literal["custom", "image", "container"]
 """Volume type as named in the API."""
 ContentType = Literal["filesystem", "block"]
 """Content type of a volume: a file system or a block device."""
 VolumePhase = Literal["pending", "created", "deleting"]
-PREFIX = "default_"
-"""Prefix of the on-host name of new custom volumes. LXD puts the project name there, and scripts rely on it."""
 
 
 class Pool(ClusterResource, frozen=True):
@@ -39,6 +38,7 @@ class Volume(Record, frozen=True):
         incarnation: Incarnation of the daemon that is creating a pending volume, so that a later one can detect an
             abandoned creation.
         prefix: Prefix of the on-host name. Empty for custom volumes created by earlier versions.
+        project: Image volumes are shared by all projects, and recorded in the default one.
     """
 
     name: str
@@ -50,6 +50,7 @@ class Volume(Record, frozen=True):
     incarnation: int = 0
     prefix: str = ""
     content_type: ContentType = "filesystem"
+    project: str = DEFAULT_PROJECT
 
     @property
     def is_block(self) -> bool:
@@ -105,14 +106,20 @@ NOUN = ResourceType(
 
 
 def name_index(pool: str, volume: Volume) -> str:
-    """Return the name index for a volume. Volume names are unique per pool, volume type and member."""
+    """Return the name index for a volume. Volume names are unique per project, pool, volume type and member."""
     return f"volume:{pool}:{volume.kind}:{volume.member}"
+
+
+def volume_prefix(project: str) -> str:
+    """Return the prefix of the on-host names of a project's new custom volumes. It is LXD's, and scripts rely on it."""
+    return f"{project}_"
 
 
 def to_driver_volume(volume: Volume) -> HostVolume:
     """Convert a volume record to the storage drivers' volume type."""
     is_snapshot = volume.kind == "container" and "/" in volume.name
-    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), volume.prefix + volume.name, volume.config)
+    name = qualify(volume.project, volume.name) if volume.kind == "container" else volume.prefix + volume.name
+    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), name, volume.config)
 
 
 def to_driver_snapshot(id: str, config: Mapping[str, str] | None = None) -> HostVolume:

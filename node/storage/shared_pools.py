@@ -103,8 +103,8 @@ class SharedPools:
                 for volume in volumes_db.member_volumes(self._node.store.view(), pool.name, self._node.member):
                     nursery.start_soon(_make_ready, driver, volume, limiter)
 
-    async def acquire_custom_volumes(self, disks: Iterable[Mapping[str, str]]) -> None:
-        """Take over the shared custom volumes that the given disk devices refer to.
+    async def acquire_custom_volumes(self, project: str, disks: Iterable[Mapping[str, str]]) -> None:
+        """Take over the shared custom volumes that disk devices in a project refer to.
 
         The current owner is asked to release them, unless it is offline.
 
@@ -116,7 +116,7 @@ class SharedPools:
             if disk.get("type") == "disk" and disk.get("source") and disk.get("pool") and self.is_shared(disk["pool"]):
                 view = self._node.store.view()
                 pool_id, _pool = view.get_by_name(POOLS, disk["pool"])
-                by_member = volumes_db.ids_by_member(view, pool_id, disk["source"].removeprefix("custom/"))
+                by_member = volumes_db.ids_for_disk(view, project, disk)
                 for owner, id in by_member.items():
                     if owner != self._node.member:
                         await self._acquire(pool_id, owner, id)

@@ -115,7 +115,7 @@ def record_restore(tx: Tx, volume: str, snapshot: VolumeSnapshot, block_size: in
     if block_size > size_of(config):
         config["size"] = str(block_size)
     tx.put(VOLUMES, volume, msgspec.structs.replace(record, config=config), str(tx.find(KIND, pool)))
-    source = lifecycle_events.url("storage-pools", pool, "volumes", "custom", record.name)
+    source = lifecycle_events.url("storage-pools", pool, "volumes", "custom", record.name, project=record.project)
     tx.event("storage-volume-restored", source, snapshot=snapshot.name)
 
 

@@ -21,7 +21,14 @@ from lxdnode.node.operations.cancellation import OperationCancelled, interruptib
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, to_driver_snapshot, to_driver_volume
+from lxdnode.node.storage.records import (
+    POOLS,
+    Volume,
+    VolumeSnapshot,
+    to_driver_snapshot,
+    to_driver_volume,
+    volume_prefix,
+)
 from lxdnode.node.storage.volume_snapshots import CheckIdle, RestoreIntent
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import Tx, View
@@ -101,11 +108,11 @@ class VolumeCopies:
         self._volumes = volumes
         self._snapshots = volumes.snapshots
 
-    def source(self, pool: str, name: str, volume_only: bool) -> CopySource:
+    def source(self, pool: str, project: str, name: str, volume_only: bool) -> CopySource:
         """Resolve a volume name or `VOLUME/SNAPSHOT` on this member to a copy source."""
         view = self._node.store.view()
         name, _, snapshot = name.partition("/")
-        holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, pool)[0], name)
+        holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, pool)[0], project, name)
         if not holders:
             raise NotFound(f"Volume '{name}' not found")
         if self._node.member not in holders:
@@ -117,7 +124,8 @@ class VolumeCopies:
     def volume_to_refresh(self, target: CopyTarget) -> str | None:
         """Return the ID of the existing volume to refresh, or None if a new volume is to be created."""
         disk = {"pool": target.pool, "source": target.volume.name}
-        return volumes_db.find(self._node.store.view(), disk, self._node.member) if target.refresh else None
+        view = self._node.store.view()
+        return volumes_db.find(view, target.volume.project, disk, self._node.member) if target.refresh else None
 
     async def copy(self, source: CopySource, target: CopyTarget) -> None:
         """Copy a custom volume within this member.
@@ -134,21 +142,21 @@ class VolumeCopies:
             target, content = self._configured(target, source), self._content(source)
             await (self.refresh(old, target, content) if old else self.create(target, content))
 
-    async def move(self, id: str, pool: str, name: str, requestor: str) -> None:
-        """Move a custom volume to another pool.
+    async def move(self, id: str, pool: str, project: str, name: str, requestor: str) -> None:
+        """Move a custom volume to another pool or project.
 
         One transaction switches its users to the copy and marks the original for deletion, so a crash at any point
         leaves exactly one volume.
         """
         async with self._snapshots.locked(id, MOVE) as (origin, old):
-            volumes_db.check_renamable(self._node.store.view(), origin.pool, old)
+            volumes_db.check_movable(self._node.store.view(), origin.pool, old, project)
+            prefix = old.prefix if project == old.project else volume_prefix(project)
+            new = msgspec.structs.replace(old, name=name, project=project, prefix=prefix)
 
             def hand_over(tx: Tx) -> None:
-                volumes_db.switch_to_copy(tx, tx.get_by_name(POOLS, origin.pool), id, pool, name)
+                volumes_db.switch_to_copy(tx, tx.get_by_name(POOLS, origin.pool), id, pool, new)
 
-            target = self._configured(
-                CopyTarget(pool, msgspec.structs.replace(old, name=name), requestor), CopySource(id)
-            )
+            target = self._configured(CopyTarget(pool, new, requestor), CopySource(id))
             await self.create(target, self._content(CopySource(id)), hand_over)
         await self._volumes.reconcile(id)
 

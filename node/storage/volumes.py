@@ -256,8 +256,8 @@ class Volumes:
         member = find_member(self._node.store.view(), self._node.member)
         return member.incarnation if member else 0
 
-    def find_for_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
-        """Return the record and path of the custom volume that a disk device refers to.
+    def find_for_disk(self, project: str, disk: Mapping[str, str]) -> tuple[Volume, Path]:
+        """Return the record and path of the custom volume that a disk device in a project refers to.
 
         Raises:
             NotFound: This member has no such volume.
@@ -265,7 +265,7 @@ class Volumes:
         """
         view, pool, name = self._node.store.view(), disk["pool"], disk["source"].removeprefix("custom/")
         pool_id, _record = view.get_by_name(POOLS, pool)
-        holders = volumes_db.ids_by_member(view, pool_id, name)
+        holders = volumes_db.ids_for_disk(view, project, disk)
         if self._node.member not in holders:
             member_names = ", ".join(member.name for number in holders if (member := find_member(view, number)))
             message = f"is on {member_names}: move the container there" if member_names else "does not exist"

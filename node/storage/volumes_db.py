@@ -3,7 +3,6 @@
 import re
 import uuid
 from collections.abc import Iterator, Mapping
-from urllib.parse import quote
 
 import msgspec
 
@@ -14,7 +13,15 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
 from lxdnode.node.instances.records import KIND as CONTAINER
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects.records import (
+    VOLUMES_FEATURE,
+    check_has_feature,
+    container_url,
+    effective_project,
+    profile_url,
+    with_project,
+)
 from lxdnode.node.storage import name_reservations
 from lxdnode.node.storage.records import (
     KIND,
@@ -69,21 +76,22 @@ def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
     return ((id, volume) for id, volume in view.all(VOLUMES, pool_id) if volume.phase == "created")
 
 
-def ids_by_member(view: View, pool_id: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
-    """Return the IDs of the volumes with the given name and type in a pool, by member ID."""
+def ids_by_member(view: View, pool_id: str, project: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
+    """Return the IDs of the volumes with the given name and type in a pool and project, by member ID."""
     matches = all_volumes(view, pool_id)
-    return {volume.member: id for id, volume in matches if (volume.kind, volume.name) == (kind, name)}
+    wanted = (project, kind, name)
+    return {volume.member: id for id, volume in matches if (volume.project, volume.kind, volume.name) == wanted}
 
 
-def ids_for_disk(view: View, disk: Mapping[str, str]) -> dict[int, str]:
-    """Return the IDs of the custom volumes that a disk device refers to, by member ID."""
-    pool_id = view.find(KIND, disk["pool"])
-    return {} if pool_id is None else ids_by_member(view, pool_id, disk["source"].removeprefix("custom/"))
+def ids_for_disk(view: View, project: str, disk: Mapping[str, str]) -> dict[int, str]:
+    """Return the IDs, by member ID, of the custom volumes that a disk device of a project's container refers to."""
+    pool_id, name = view.find(KIND, disk["pool"]) or "", disk["source"].removeprefix("custom/")
+    return ids_by_member(view, pool_id, effective_project(view, project, VOLUMES_FEATURE), name)
 
 
-def find(view: View, disk: Mapping[str, str], member: int) -> str | None:
-    """Return the ID of the custom volume that a disk device refers to on a member, or None."""
-    return ids_for_disk(view, disk).get(member)
+def find(view: View, project: str, disk: Mapping[str, str], member: int) -> str | None:
+    """Return the ID of the custom volume that a disk device in a project refers to on a member, or None."""
+    return ids_for_disk(view, project, disk).get(member)
 
 
 def locate(view: View, id: str) -> tuple[str, Volume]:
@@ -114,7 +122,7 @@ def root_volumes(view: View, pool: str) -> Iterator[Volume]:
     """Yield volume records for the containers and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
     for id, container in view.all(CONTAINERS):
         if container.pool == pool:
-            volume = Volume(name=container.name, member=container.member, kind="container")
+            volume = Volume(name=container.name, member=container.member, kind="container", project=container.project)
             yield msgspec.structs.replace(volume, config=container.volume, description=container.volume_description)
             for _, snapshot in view.all(SNAPSHOTS, id):
                 kept = {"config": snapshot.volume or {}, "description": snapshot.volume_description}
@@ -137,18 +145,14 @@ def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
     ]
 
 
-def _owner_url(name: str) -> str:
-    """Return the API URL of the container or snapshot that owns a root volume."""
-    container, _, snapshot = name.partition("/")
-    return f"/1.0/containers/{container}" + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else "")
-
-
 def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
     """Validate a new volume, insert it in the `pending` phase and return its ID.
 
     Raises:
         NodeError: The pool is not ready, the configuration is invalid or the name is in use.
     """
+    if volume.kind == "custom":
+        check_has_feature(tx, volume.project, VOLUMES_FEATURE)
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
     if volume.is_block and pool.driver not in block_volume_files.DRIVERS:
@@ -175,7 +179,7 @@ def mark_created(tx: Tx, pool_id: str, id: str) -> None:
     """
     volume = get(tx, pool_id, id)
     if volume.kind == "image":
-        image_db.find(tx, volume.name)
+        image_db.find_in_any_project(tx, volume.name)
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="created"), pool_id)
 
 
@@ -198,7 +202,7 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
     tx.put(VOLUMES, id, changed, pool_id)
 
 
-def replace_root(tx: Tx, pool: Pool, name: str, description: str, config: Mapping[str, str]) -> None:
+def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, config: Mapping[str, str]) -> None:
     """Replace the description and configuration of a container's root volume.
 
     Raises:
@@ -206,7 +210,7 @@ def replace_root(tx: Tx, pool: Pool, name: str, description: str, config: Mappin
     """
     if "/" in name:
         raise Invalid("The configuration of a snapshot's volume cannot be changed")
-    id = tx.find(CONTAINER, name)
+    id = tx.find(CONTAINER, name, project)
     container = tx.get(CONTAINERS, id) if id else None
     if id is None or container is None or container.pool != pool.name:
         raise NotFound(f"Volume '{name}' not found")
@@ -246,15 +250,13 @@ def check_mountable(volume: Volume) -> None:
         raise Invalid(f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system')
 
 
-def check_disk(view: View, disk: Mapping[str, str]) -> None:
+def check_disk(view: View, project: str, disk: Mapping[str, str]) -> None:
     """Raise Invalid if a disk device refers to a volume that is a block volume on every member that has it.
 
     A volume that does not exist yet is accepted.
     """
     pool_id = view.find(KIND, disk["pool"]) or ""
-    volumes = [
-        get(view, pool_id, id) for id in ids_by_member(view, pool_id, disk["source"].removeprefix("custom/")).values()
-    ]
+    volumes = [get(view, pool_id, id) for id in ids_for_disk(view, project, disk).values()]
     if volumes and all(volume.is_block for volume in volumes):
         check_mountable(volumes[0])
 
@@ -275,7 +277,7 @@ def rename(tx: Tx, pool: tuple[str, Pool], id: str, name: str) -> None:
     renamed = msgspec.structs.replace(volume, name=name)
     name_reservations.release(tx, pool_id, id)
     name_reservations.register(tx, pool, id, renamed, f"Name '{name}' already in use")
-    tx.release_name(name_index(pool_id, volume), volume.name)
+    tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
     tx.put(VOLUMES, id, renamed, pool_id)
     _rewrite_users(tx, record.name, volume, record.name, name)
 
@@ -289,24 +291,33 @@ def change_member(tx: Tx, pool_id: str, id: str, member: int) -> None:
     volume = get(tx, pool_id, id)
     moved = msgspec.structs.replace(volume, member=member)
     name_reservations.release(tx, pool_id, id)
-    tx.register_name(name_index(pool_id, moved), volume.name, id, f"Name '{volume.name}' already in use")
-    tx.release_name(name_index(pool_id, volume), volume.name)
+    tx.register_name(
+        name_index(pool_id, moved), volume.name, id, f"Name '{volume.name}' already in use", project=volume.project
+    )
+    tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
     tx.put(VOLUMES, id, moved, pool_id)
 
 
-def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new: str) -> None:
-    """Point the users of a volume at its copy in another pool, and mark the original for deletion."""
+def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new: Volume) -> None:
+    """Point the users of a volume at its copy in another pool or project, and mark the original for deletion."""
     volume = get(tx, pool[0], id)
-    check_renamable(tx, pool[1].name, volume)
-    _rewrite_users(tx, pool[1].name, volume, new_pool, new)
+    check_movable(tx, pool[1].name, volume, new.project)
+    _rewrite_users(tx, pool[1].name, volume, new_pool, new.name)
     mark_deleting(tx, pool, id)
+
+
+def check_movable(view: View, pool: str, volume: Volume, project: str) -> None:
+    """Check a move like `check_renamable`. A volume that moves to another project must not be attached at all."""
+    check_renamable(view, pool, volume)
+    if project != volume.project and (users := used_by(view, pool, volume)):
+        raise Invalid(f'Cannot move volume "{volume.name}" to another project: first detach it from {", ".join(users)}')
 
 
 def _rewrite_users(tx: Tx, pool: str, volume: Volume, new_pool: str, new: str) -> None:
     for container_id, container in _using_containers(tx, pool, volume):
         devices = _renamed(container.devices, pool, volume.name, new_pool, new)
         tx.put(CONTAINERS, container_id, msgspec.structs.replace(container, devices=devices))
-    for profile_id, profile in list(tx.all(PROFILES)):
+    for profile_id, profile in _potential_profiles(tx, volume):
         devices = _renamed(profile.devices, pool, volume.name, new_pool, new)
         if devices != profile.devices:
             tx.put(PROFILES, profile_id, msgspec.structs.replace(profile, devices=devices))
@@ -322,10 +333,10 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
     if _running_containers(view, pool, volume):
         raise NodeError("Volume is still in use by running containers")
     profiles = _using_profiles(view, pool, volume)
-    if profiles and len(ids_by_member(view, view.get_by_name(POOLS, pool)[0], volume.name)) > 1:
+    if profiles and len(ids_by_member(view, view.get_by_name(POOLS, pool)[0], volume.project, volume.name)) > 1:
         raise Invalid(
             f'Cannot rename or move volume "{volume.name}": profiles also attach the volumes of that name on other '
-            f"members. Detach it from these profiles first: {', '.join(profiles)}"
+            f"members. Detach it from these profiles first: {', '.join(profile.name for profile in profiles)}"
         )
 
 
@@ -334,7 +345,7 @@ def _running_containers(view: View, pool: str, volume: Volume) -> list[str]:
     candidates = (expand(view, id) for id, _container in _potential_users(view, pool, volume))
     running = (instance for instance in candidates if instance.status.state != STOPPED)
     return sorted(
-        instance.name
+        instance.qualified_name
         for instance in running
         if any(_uses(disk, pool, volume.name) for disk in instance.devices.values())
     )
@@ -358,7 +369,7 @@ def delete_records(tx: Tx, pool_id: str, id: str) -> None:
     volume = tx.get(VOLUMES, id, pool_id)
     if volume is not None:
         name_reservations.release(tx, pool_id, id)
-        tx.release_name(name_index(pool_id, volume), volume.name)
+        tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
         tx.delete(VOLUMES, id, pool_id)
         for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
             tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
@@ -384,24 +395,34 @@ def used_by(view: View, pool: str, volume: Volume) -> list[str]:
     another pool does not count.
     """
     if volume.kind == "image":
-        return [f"/1.0/images/{volume.name}"]
+        return [
+            with_project(f"/1.0/images/{volume.name}", project) for project in image_db.projects_with(view, volume.name)
+        ]
     if volume.kind == "container":
-        return [_owner_url(volume.name)]
+        return [container_url(volume.project, volume.name)]
     if "/" in volume.name:
         return []
-    containers = sorted(container.name for _id, container in _using_containers(view, pool, volume))
-    profiles = _using_profiles(view, pool, volume)
-    return [f"/1.0/containers/{name}" for name in containers] + [f"/1.0/profiles/{name}" for name in profiles]
+    containers = sorted(container_url(user.project, user.name) for _id, user in _using_containers(view, pool, volume))
+    return containers + [profile_url(profile.project, profile.name) for profile in _using_profiles(view, pool, volume)]
 
 
-def _using_profiles(view: View, pool: str, volume: Volume) -> list[str]:
-    """Return the sorted names of the profiles with a disk device that refers to a volume."""
-    profiles = (profile for _id, profile in view.all(PROFILES))
-    return sorted(
-        stat_result.name
-        for stat_result in profiles
-        if any(_uses(disk, pool, volume.name) for disk in stat_result.devices.values())
+def _using_profiles(view: View, pool: str, volume: Volume) -> list[Profile]:
+    """Return the profiles with a disk device that refers to a volume, sorted by project and name."""
+    profiles = (profile for _id, profile in _potential_profiles(view, volume))
+    using = (
+        profile for profile in profiles if any(_uses(disk, pool, volume.name) for disk in profile.devices.values())
     )
+    return sorted(using, key=lambda profile: (profile.project, profile.name))
+
+
+def _potential_profiles(view: View, volume: Volume) -> list[tuple[str, Profile]]:
+    """Return the profiles of the projects that see a volume."""
+    return [(id, profile) for id, profile in view.all(PROFILES) if _sees(view, profile.project, volume)]
+
+
+def _sees(view: View, project: str, volume: Volume) -> bool:
+    """Return whether a project uses the custom volumes of a volume's project."""
+    return effective_project(view, project, VOLUMES_FEATURE) == volume.project
 
 
 def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
@@ -415,10 +436,14 @@ def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, 
 
 
 def _potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
-    """Return the containers that could use a volume: those on its member, or all of them if the pool is shared."""
+    """Return the containers that could use a volume: those that see it, on its member unless the pool is shared."""
     pool_record = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared
-    return [(id, container) for id, container in view.all(CONTAINERS) if is_shared or container.member == volume.member]
+    return [
+        (id, container)
+        for id, container in view.all(CONTAINERS)
+        if (is_shared or container.member == volume.member) and _sees(view, container.project, volume)
+    ]
 
 
 def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:

@@ -22,17 +22,18 @@ from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Backu
 from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects.records import PROJECTS, Project, with_project
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
-from lxdnode.node.store.tables import Table, Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Table, Tx, View
 from lxdnode.raft.fsm.transaction import Event
 
 _attribution: ContextVar[tuple[str, dict[str, str], weakref.ref[trio.lowlevel.Task]]] = ContextVar("attribution")
 """The author of a request, its client as the `requestor` of an event, and the task that serves it."""
 
 
-def url(*parts: str) -> str:
+def url(*parts: str, project: str = DEFAULT_PROJECT) -> str:
     """Return the API URL with the given path components, for the `source` of an event."""
-    return "/".join(["/1.0", *(quote(part, safe="") for part in parts)])
+    return with_project("/".join(["/1.0", *(quote(part, safe="") for part in parts)]), project)
 
 
 def attribute_to(author: str, client: dict[str, str]) -> None:
@@ -88,31 +89,41 @@ def _instance(_view: View, _group: str, _id: str, record: Container) -> _Visible
     settings = (record.config, record.devices, record.profiles, record.description, record.ephemeral)
     content = (*settings, record.architecture, record.member, record.pool)
     context = {"type": "container", "storage-pool": record.pool}
-    return _Visible(url("instances", record.name), record.name, content, context)
+    return _Visible(url("instances", record.name, project=record.project), record.name, content, context)
 
 
 def _instance_child(collection: str, view: View, group: str, _id: str, record: Snapshot | Backup) -> _Visible | None:
     parent = view.get(CONTAINERS, group)
     if parent is None or record.phase == "pending":
         return None
-    source = url("instances", parent.name, collection, record.name)
+    source = url("instances", parent.name, collection, record.name, project=parent.project)
     return _Visible(source, record.name, record.expires_at, parent=f"{parent.name}/")
 
 
-def _image(_view: View, _group: str, fingerprint: str, record: Image) -> _Visible | None:
+def _image(_view: View, group: str, fingerprint: str, record: Image) -> _Visible | None:
     if record.phase != "created":
         return None
     content = (record.public, record.auto_update, record.properties, record.expires_at)
-    return _Visible(url("images", fingerprint), content=content, context={"type": "container"})
+    return _Visible(
+        url("images", fingerprint, project=group or DEFAULT_PROJECT), content=content, context={"type": "container"}
+    )
 
 
 def _alias(_view: View, _group: str, _id: str, record: Alias) -> _Visible:
     content = (record.target, record.description)
-    return _Visible(url("images", "aliases", record.name), record.name, content, {"target": record.target})
+    source = url("images", "aliases", record.name, project=record.project)
+    return _Visible(source, record.name, content, {"target": record.target})
 
 
 def _profile(_view: View, _group: str, _id: str, record: Profile) -> _Visible:
-    return _Visible(url("profiles", record.name), record.name, (record.description, record.config, record.devices))
+    source = url("profiles", record.name, project=record.project)
+    return _Visible(source, record.name, (record.description, record.config, record.devices))
+
+
+def _project(_view: View, _group: str, _id: str, record: Project) -> _Visible | None:
+    if record.name == DEFAULT_PROJECT:
+        return None  # It exists without a record, so its updates are explicit events.
+    return _Visible(url("projects", record.name), record.name, (record.description, record.config))
 
 
 def _cluster_resource(collection: str, _view: View, _group: str, _id: str, record: ClusterResource) -> _Visible | None:
@@ -130,7 +141,7 @@ def _volume(view: View, pool_id: str, _id: str, record: Volume) -> _Visible | No
     if pool is None or record.kind != "custom" or record.phase == "pending":
         return None
     config = {key: value for key, value in record.config.items() if not key.startswith("volatile.")}
-    source = url("storage-pools", pool.name, "volumes", "custom", record.name)
+    source = url("storage-pools", pool.name, "volumes", "custom", record.name, project=record.project)
     return _Visible(source, record.name, (record.description, config, record.member), {"type": "custom"})
 
 
@@ -146,7 +157,8 @@ def _volume_snapshot(view: View, volume_id: str, _id: str, record: VolumeSnapsho
     volume = _volume_url(view, volume_id)
     if volume is None or record.phase == "pending":
         return None
-    source = f"{volume}/snapshots/{quote(record.name, safe='')}"
+    path, separator, query = volume.partition("?")
+    source = f"{path}/snapshots/{quote(record.name, safe='')}{separator}{query}"
     return _Visible(source, record.name, (record.description, record.expires_at), {"type": "custom"})
 
 
@@ -183,6 +195,7 @@ OBJECT_TYPES = (
     ObjectType("image", IMAGES, _image, _NO_RENAME),
     ObjectType("image-alias", ALIASES, _alias),
     ObjectType("profile", PROFILES, _profile),
+    ObjectType("project", PROJECTS, _project),
     ObjectType("network", NETWORKS, partial(_cluster_resource, "networks")),
     ObjectType("storage-pool", POOLS, partial(_cluster_resource, "storage-pools"), _NO_RENAME),
     ObjectType("storage-volume", VOLUMES, _volume),
@@ -225,7 +238,11 @@ def _compare(object_type: ObjectType, before: View, after: View, group: str, id:
     old = old_record and object_type.describe(before, group, id, old_record)
     new = new_record and object_type.describe(after, group, id, new_record)
     created, updated, renamed, deleted = (f"{object_type.prefix}-{verb}" for verb in object_type.verbs)
-    if old and new:
+    if old and new and old.url.partition("?")[2] != new.url.partition("?")[2]:
+        # It moved to another project. The listeners of each project see only their own half.
+        yield Event(deleted, old.url)
+        yield Event(created, new.url, dict(new.context))
+    elif old and new:
         if old.name != new.name:
             yield Event(renamed, new.url, {"old_name": old.parent + old.name})
         if old.content != new.content:

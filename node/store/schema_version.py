@@ -1,5 +1,6 @@
 """Negotiate the cluster schema version from the versions that the members support (raft/DESIGN.md, "Versions")."""
 
+from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
@@ -16,6 +17,23 @@ def raise_schema_version(tx: Tx) -> None:
     If a member is downgraded concurrently, it updates its record and this transaction conflicts.
     """
     tx.level = max(tx.level, common_schema_version(tx))
+
+
+def require_schema_version(tx: Tx, level: int, feature: str) -> None:
+    """Make a transaction require a schema version, because older members would misread what it writes.
+
+    Args:
+        feature: What needs the version, in the plural, for the error message.
+
+    Raises:
+        Invalid: Some members do not support the version yet.
+    """
+    if tx.level < level:
+        raise_schema_version(tx)  # The leader may not have done so yet.
+    if tx.level < level:
+        members = (member for _id, member in tx.all(MEMBERS) if member.phase != "removed")
+        older = sorted(member.name for member in members if member.supported_schema_version < level)
+        raise Invalid(f"{feature} cannot be used until all cluster members are upgraded: upgrade {', '.join(older)}")
 
 
 def required_release(view: View, level: int) -> str:

@@ -15,8 +15,8 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.raft.fsm.state import RawRecord, State
 from lxdnode.raft.fsm.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction, creation_index, new_id
 
-PROJECT = "default"
-"""Project of every object. The API has no other projects yet, but database keys allow for them."""
+DEFAULT_PROJECT = "default"
+"""The project that always exists. The names of global objects, such as pools and members, are indexed under it too."""
 
 R = TypeVar("R", bound="Record")
 
@@ -128,9 +128,9 @@ CLAIMS = Table("claims", Marker)
 COMMIT_MARKERS = Table("receipts", Marker)
 
 
-def names_group(kind: str) -> str:
-    """Return the group of the name index that holds the names of one entity type."""
-    return f"{PROJECT}/{kind}"
+def names_group(kind: str, project: str = DEFAULT_PROJECT) -> str:
+    """Return the group of the name index that holds a project's names of one entity type."""
+    return f"{project}/{kind}"
 
 
 _BATCH_SIZE = 200
@@ -170,22 +170,28 @@ class View:
         for id in sorted(documents):
             yield id, table.decode(self.state, group, id, documents[id])
 
-    def find(self, kind: str, name: str) -> str | None:
+    def find(self, kind: str, name: str, project: str = DEFAULT_PROJECT) -> str | None:
         """Return the ID of the object with the given type and name, or None."""
-        record = self.get(NAMES, name, names_group(kind))
+        record = self.get(NAMES, name, names_group(kind, project))
         return None if record is None else record.id
 
-    def get_by_name(self, table: Table[R], name: str) -> tuple[str, R]:
+    def get_by_name(self, table: Table[R], name: str, project: str = DEFAULT_PROJECT) -> tuple[str, R]:
         """Look up an object by name and return its ID and record.
 
         Raises:
             NotFound: No object has that name.
         """
-        id = self.find(table.kind, name)
+        id = self.find(table.kind, name, project)
         record = None if id is None else self.get(table, id)
         if id is None or record is None:
             raise NotFound(f"{table.kind.replace('_', ' ').capitalize()} '{name}' not found")
         return id, record
+
+    def in_project(self, table: Table[R], project: str) -> Iterator[tuple[str, R]]:
+        """Yield (ID, record) for a project's objects in a table, sorted by name. Other projects are not scanned."""
+        for _name, entry in self.all(NAMES, names_group(table.kind, project)):
+            if (record := self.get(table, entry.id)) is not None:
+                yield entry.id, record
 
     def users(self, target: str) -> list[str]:
         """Return the sorted references (e.g. `container:ID`) of the objects that use `target` (e.g. `profile:ID`)."""
@@ -193,7 +199,7 @@ class View:
 
 
 class _Preview(View):
-    """A snapshot in which single records read as they will be after uncommitted writes. Listings are unchanged."""
+    """A snapshot of the database as it will be after uncommitted writes."""
 
     def __init__(self, state: State, writes: Mapping[tuple[str, str, str], bytes | None]) -> None:
         super().__init__(state)
@@ -204,6 +210,16 @@ class _Preview(View):
             return super().raw_record(table, group, name)
         value = self._writes[table, group, name]
         return None if value is None else RawRecord(value, 0)
+
+    def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
+        own = {key[2]: value for key, value in self._writes.items() if key[:2] == (table, group)}
+        return _with_writes(super().raw_records(table, group), own) if own else super().raw_records(table, group)
+
+
+def _with_writes(stored: Mapping[str, RawRecord], writes: Mapping[str, bytes | None]) -> dict[str, RawRecord]:
+    """Return the records of a group with uncommitted writes and deletions applied."""
+    kept = {name: document for name, document in stored.items() if name not in writes}
+    return kept | {name: RawRecord(value, 0) for name, value in writes.items() if value is not None}
 
 
 class Tx(View):
@@ -236,9 +252,7 @@ class Tx(View):
     def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
         revision = self.state.group_revision(table, group)
         self._expects.setdefault((table, group), ExpectGroup(table, group, revision))
-        own = self._by_group.get((table, group), {})
-        documents = {name: document for name, document in self.state.group(table, group).items() if name not in own}
-        return documents | {name: RawRecord(value, 0) for name, value in own.items() if value is not None}
+        return _with_writes(self.state.group(table, group), self._by_group.get((table, group), {}))
 
     def put(self, table: Table[R], id: str, record: R, group: str = "") -> None:
         """Write a record, preserving fields that only newer versions know."""
@@ -253,7 +267,9 @@ class Tx(View):
         self._writes[table, group, name] = value
         self._by_group.setdefault((table, group), {})[name] = value
 
-    def register_name(self, kind: str, name: str, id: str, taken: str = "already exists") -> None:
+    def register_name(
+        self, kind: str, name: str, id: str, taken: str = "already exists", *, project: str = DEFAULT_PROJECT
+    ) -> None:
         """Register a unique name for an object.
 
         Raises:
@@ -265,13 +281,13 @@ class Tx(View):
                 f"Invalid name {name!r}: it has an empty or too long path component, a '.' or '..' component, "
                 "or a control character"
             )
-        if self.find(kind, name) is not None:
+        if self.find(kind, name, project) is not None:
             raise AlreadyExists(taken)
-        self.put(NAMES, name, Name(id=id), names_group(kind))
+        self.put(NAMES, name, Name(id=id), names_group(kind, project))
 
-    def release_name(self, kind: str, name: str) -> None:
+    def release_name(self, kind: str, name: str, project: str = DEFAULT_PROJECT) -> None:
         """Remove an object's name from the name index, so that it can be reused."""
-        self.delete(NAMES, name, names_group(kind))
+        self.delete(NAMES, name, names_group(kind, project))
 
     def add_reference(self, target: str, user: str) -> None:
         """Record that `user` (e.g. `container:ID`) uses `target` (e.g. `profile:ID`)."""

@@ -93,7 +93,7 @@ async def test_old_raft_log_accepts_new_commits(version: Path, tmp_path: Path) -
         log = RaftNode.open(tmp_path / "new")
         await nursery.start(log.run)
         tx = Tx(log.state)
-        profile_db.replace(tx, "web", "changed by this version", {"user.b": "2"}, {})
+        profile_db.replace(tx, "default", "web", "changed by this version", {"user.b": "2"}, {})
         await log.commit(tx.transaction("test", "change", 1))
         assert View(log.state).get_by_name(PROFILES, "web")[1].description == "changed by this version"
         nursery.cancel_scope.cancel()

@@ -2,7 +2,7 @@
 
 import json
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from tests.harness.daemons import Daemon, within
@@ -12,21 +12,32 @@ class Monitor:
     """A context manager that runs `lxc monitor` for one event type.
 
     The client does not report when it has subscribed, so `poke` is called to generate events until one arrives.
-    `remote` is an optional client remote, written `NAME:`.
+    `remote` is an optional client remote, written `NAME:`, and `options` are further options of the command.
     """
 
-    def __init__(self, member: Daemon, kind: str, poke: Callable[[], object], remote: str = "") -> None:
+    def __init__(
+        self, member: Daemon, kind: str, poke: Callable[[], object], remote: str = "", options: Sequence[str] = ()
+    ) -> None:
         self._member = member
         self._kind = kind
         self._poke = poke
-        self._remote = remote
+        self._arguments = [*options, remote]
         self._path = member.directory.with_name(f"{member.name}.events")
 
     def __enter__(self) -> "Monitor":
         assert self._member.host is not None
         with self._path.open("wb") as out:
             self._process = subprocess.Popen(
-                [*self._member.host.enter, "lxc", "monitor", "--type", self._kind, "--format", "json", self._remote],
+                [
+                    *self._member.host.enter,
+                    "lxc",
+                    "monitor",
+                    "--type",
+                    self._kind,
+                    "--format",
+                    "json",
+                    *self._arguments,
+                ],
                 env=self._member.environment,
                 stdout=out,
                 stderr=subprocess.DEVNULL,

@@ -18,7 +18,7 @@ def temporary_pool(server: Daemon, name: str, driver: str, config: Mapping[str, 
             server.put(f"{url}/state", {"action": "stop", "force": True})
         server.delete(url)
     server.delete(f"/1.0/storage-pools/{name}")
-    within(60, "the loop file is deleted", lambda: not list((server.directory / "disks").iterdir()))
+    within(60, "the loop file is deleted", lambda: not list(server.directory.glob("disks/*")))
 
 
 def create(server: Daemon, pool: str, name: str, fingerprint: str, **root: str) -> None:

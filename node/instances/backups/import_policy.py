@@ -16,9 +16,11 @@ from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.backups.format import BackupInstance, Index
 from lxdnode.node.instances.records import Devices, Expanded
+from lxdnode.node.instances.validation import default_profile
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.snapshot_keys import max_per_hour
+from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
 from lxdnode.node.store.tables import View
 
 _PRIVILEGED_KEYS = (
@@ -76,7 +78,7 @@ def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Br
 
 def privileged_settings_of_container(view: View, instance: Expanded) -> list[str]:
     """Return the privileged keys and devices of a container, including those from its profiles."""
-    return privileged_settings(instance.config, instance.devices, _allowed_bridges(view))
+    return privileged_settings(instance.config, instance.devices, _allowed_bridges(view, instance.project))
 
 
 def _exceeds(value: str, limit: int) -> bool:
@@ -105,13 +107,13 @@ def _bridge_and_vlan(nic: Mapping[str, str]) -> tuple[str, str]:
     return nic.get("parent", ""), nic.get("vlan", "").lstrip("0")
 
 
-def _allowed_bridges(view: View) -> Bridges:
+def _allowed_bridges(view: View, project: str) -> Bridges:
     """Return the bridges that imported containers may use: managed networks and those of the default profile.
 
     Any other host bridge or VLAN may lead to the management network. An Open vSwitch port without a VLAN is a member of
     all VLANs.
     """
-    default = map(expand_network, view.get_by_name(PROFILES, "default")[1].devices.values())
+    default = map(expand_network, default_profile(view, project).devices.values())
     return {(network.name, None) for _, network in view.all(NETWORKS)} | {
         _bridge_and_vlan(nic) for nic in default if nic.get("parent")
     }
@@ -125,21 +127,21 @@ def _describe(name: str, device: Mapping[str, str]) -> str:
     return f"device {name} ({what})"
 
 
-def check_backup(view: View, index: Index, saved: Iterable[BackupInstance]) -> None:
+def check_backup(view: View, project: str, index: Index, saved: Iterable[BackupInstance]) -> None:
     """Check that a backup's container and snapshots request no host privileges, directly or through profiles.
 
     Raises:
         NodeError: The backup has privileged settings. The message lists them.
     """
-    bridges, violations = _allowed_bridges(view), dict[str, None]()
+    bridges, violations = _allowed_bridges(view, project), dict[str, None]()
     for part in saved:
         violations |= dict.fromkeys(
             (
                 *privileged_settings(part.config, part.devices, bridges),
-                *_privileged_profile_settings(view, part, bridges),
+                *_privileged_profile_settings(view, project, part, bridges),
             )
         )
-        violations |= dict.fromkeys(_hook_environment_keys(view, part))
+        violations |= dict.fromkeys(_hook_environment_keys(view, project, part))
     if index.optimized and index.backend == Zfs.name:
         violations[_ZFS_STREAMS] = None
     if violations:
@@ -150,22 +152,22 @@ def check_backup(view: View, index: Index, saved: Iterable[BackupInstance]) -> N
         )
 
 
-def _hook_environment_keys(view: View, saved: BackupInstance) -> list[str]:
+def _hook_environment_keys(view: View, project: str, saved: BackupInstance) -> list[str]:
     """Return a backup's `environment.*` keys if the default profile may define LXC hooks.
 
     LXC runs some hooks on the host file system with these variables. A deny list of harmful variables such as BASH_ENV
     would not work, because every program has its own.
     """
-    default = view.get_by_name(PROFILES, "default")[1].config
+    default = default_profile(view, project).config
     raw = default.get("raw.lxc", "")
     if not (is_true(default.get("nvidia.runtime")) or "lxc.hook." in raw or "lxc.include" in raw):
         return []
     return [f"{key} for the hooks of profile default" for key in saved.config if key.startswith("environment.")]
 
 
-def _privileged_profile_settings(view: View, saved: BackupInstance, bridges: Bridges) -> Iterator[str]:
+def _privileged_profile_settings(view: View, project: str, saved: BackupInstance, bridges: Bridges) -> Iterator[str]:
     """Yield the privileged settings that a backup gets from profiles other than `default`."""
-    for _, profile in view.all(PROFILES):
+    for _, profile in view.in_project(PROFILES, effective_project(view, project, PROFILES_FEATURE)):
         if profile.name in saved.profiles and profile.name != "default":
             yield from (
                 f"{setting} of profile {profile.name}"

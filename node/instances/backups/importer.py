@@ -25,15 +25,14 @@ from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, 
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Devices, Snapshot, overlay
 from lxdnode.node.instances.source import BackupSource
-from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS, Subvolume
 from lxdnode.node.operations.cancellation import interruptible
-from lxdnode.node.profiles.records import KIND, PROFILES
 from lxdnode.node.state import Node
 from lxdnode.node.storage.optimized_transfer import BACKEND
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.snapshots_db import check_name
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.timeutil import expiry_seconds
 
 _BLOCK = 1 << 20
@@ -108,6 +107,7 @@ class ImportOptions:
     name: str = ""
     pool: str = ""
     trusted: bool = False
+    project: str = DEFAULT_PROJECT
 
 
 async def restore(
@@ -125,16 +125,16 @@ async def restore(
         with interruptible():
             plain = await archive.decompress(tarball.path, tarball.decompressed_path)
         if not options.trusted:
-            await _check_privileges(view, index, [saved, *snapshots], plain)
-        pool = _choose_pool(view, index.pool)
-        container = spec_from_backup(index.name, saved, pool if pool != index.pool else "")
+            await _check_privileges(view, options.project, index, [saved, *snapshots], plain)
+        pool = _choose_pool(view, options.project, index.pool)
+        container = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
         if options.name and options.name != index.name:
             container = _with_new_name(container, options.name)
         if options.pool:
             container = replace(
                 container, devices=_override_root_pool(view, container, view.get_by_name(POOLS, options.pool)[1].name)
             )
-        records = tuple(snapshot_from_backup(view, snapshot) for snapshot in snapshots)
+        records = tuple(snapshot_from_backup(view, options.project, snapshot) for snapshot in snapshots)
         origin = BackupSource(
             path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
         )
@@ -143,10 +143,10 @@ async def restore(
         tarball.discard()
 
 
-async def _check_privileges(view: View, index: Index, saved: list[BackupInstance], plain: Path) -> None:
+async def _check_privileges(view: View, project: str, index: Index, saved: list[BackupInstance], plain: Path) -> None:
     """Refuse a backup that grants privileges on the host, unless it is an unmodified export of this cluster."""
     try:
-        import_policy.check_backup(view, index, saved)
+        import_policy.check_backup(view, project, index, saved)
     except NodeError:  # Only now is it worth reading the whole file to verify the signature.
         key = signing.get_key(view)
         if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):
@@ -201,7 +201,7 @@ def _listed_snapshots(index: Index, description: BackupConfig) -> list[BackupIns
     return [known[name] for name in index.snapshots]
 
 
-def _choose_pool(view: View, wanted: str) -> str:
+def _choose_pool(view: View, project: str, wanted: str) -> str:
     """Return the pool named in the backup if it exists, otherwise the pool of the default profile's root disk.
 
     Raises:
@@ -210,14 +210,14 @@ def _choose_pool(view: View, wanted: str) -> str:
     try:
         return view.get_by_name(POOLS, wanted)[1].name
     except NotFound:
-        devices = view.get_by_name(PROFILES, "default")[1].devices
+        devices = default_profile(view, project).devices
         roots = {name: device for name, device in devices.items() if is_root(device)}
         if not roots:
             raise
         return root_disk(roots)[1]["pool"]
 
 
-def spec_from_backup(name: str, saved: BackupInstance, pool: str) -> instance_db.ContainerSpec:
+def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) -> instance_db.ContainerSpec:
     """Build a container creation request from a backup entry, dropping the recorded power state.
 
     Args:
@@ -225,6 +225,7 @@ def spec_from_backup(name: str, saved: BackupInstance, pool: str) -> instance_db
     """
     return instance_db.ContainerSpec(
         name=name,
+        project=project,
         architecture=saved.architecture,
         description=saved.description,
         ephemeral=saved.ephemeral,
@@ -252,7 +253,9 @@ def _override_root_pool(view: View, container: instance_db.ContainerSpec, pool: 
     Raises:
         NodeError: The container has no root disk.
     """
-    profiles = [profile for _, profile in find_profiles_for_create(view, list(container.profiles or ()))]
+    profiles = [
+        profile for _, profile in find_profiles_for_create(view, container.project, list(container.profiles or ()))
+    ]
     try:
         name, root = root_disk(overlay(profiles, {}, container.devices)[1])
     except ValueError as error:
@@ -266,12 +269,12 @@ def _set_root_pool(devices: Devices, pool: str) -> Devices:
     return {name: device | {"pool": pool} if is_root(device) else device for name, device in devices.items()}
 
 
-def snapshot_from_backup(view: View, saved: BackupInstance) -> Snapshot:
+def snapshot_from_backup(view: View, project: str, saved: BackupInstance) -> Snapshot:
     """Build a snapshot record from a backup entry.
 
     Profiles that do not exist here are dropped, and an unsupported architecture is replaced by the host's.
     """
-    ids, known = (view.find(KIND, name) for name in saved.profiles), host_architectures()
+    known = host_architectures()
     return Snapshot(
         name=saved.name.rpartition("/")[2],
         architecture=saved.architecture if saved.architecture in known else known[0],
@@ -279,7 +282,7 @@ def snapshot_from_backup(view: View, saved: BackupInstance) -> Snapshot:
         ephemeral=saved.ephemeral,
         config=saved.config,
         devices=saved.devices,
-        profiles=[id for id in ids if id is not None],
+        profiles=profile_ids(view, project, saved.profiles),
         created_at=saved.created_at.timestamp(),
         last_used_at=saved.last_used_at.timestamp(),
         expires_at=expiry_seconds(saved.expires_at),

@@ -66,7 +66,8 @@ class Backups:
         Args:
             compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
         """
-        compressor = compressor or self._node.settings.get("backups.compression_algorithm")
+        project = expand(self._node.store.view(), container).project
+        compressor = compressor or self._node.settings.in_project(project, "backups.compression_algorithm")
         await self._node.wait_until_ready()
         self.directory.mkdir(mode=0o700, exist_ok=True)
         id = str(uuid.uuid4())
@@ -94,7 +95,7 @@ class Backups:
         async with self._node.locks.hold(container, "backup"):
             readable(self._node, container)
             instance, live = expand(self._node.store.view(), container), self._runner.live(container)
-            volume = self._storage.container_path(instance.container.pool, instance.name)
+            volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
             if live:
                 await trio.Path(stage).mkdir(mode=0o700)
                 await fsutil.copy_into_empty(volume, stage, freezer=freezer_for(live))
@@ -108,7 +109,7 @@ class Backups:
         index, description = await self._render_metadata(instance, snapshots)
         texts = {archive.INDEX: index, archive.BACKUP_YAML: description}
         names = [snapshot.name for snapshot in snapshots]
-        async with self._storage.snapshots.mounted(instance.container.pool, instance.name, names) as paths:
+        async with self._storage.snapshots.mounted(instance.container.pool, instance.qualified_name, names) as paths:
             await archive.pack(self.path(id), volume, paths, texts, compressor, await self._signing_key())
 
     async def _pack_optimized(
@@ -121,7 +122,9 @@ class Backups:
                 snapshots = self._snapshots(instance, container_only)
                 index, description = await self._render_metadata(instance, snapshots, optimized=True)
                 pool, names = instance.container.pool, [snapshot.name for snapshot in snapshots]
-                saving = self._storage.streams.saving(pool, instance.name, names, freezer_for(live), description)
+                saving = self._storage.streams.saving(
+                    pool, instance.qualified_name, names, freezer_for(live), description
+                )
                 save = await stack.enter_async_context(saving)
             await trio.Path(stage / archive.SNAPSHOTS).mkdir(mode=0o700, parents=True)
             saved = await save(stage)

@@ -81,7 +81,7 @@ class Checkpoints:
     def checkpoint_path(self, id: str) -> Path:
         """Return the directory for a container's checkpoint."""
         container = expand(self._node.store.view(), id).container
-        return self._storage.container_path(container.pool, container.name) / STATE
+        return self._storage.container_path(container.pool, container.qualified_name) / STATE
 
     async def prepare_restore(
         self, id: str, parts: Iterable[Part], undo: Rollback, held: bool

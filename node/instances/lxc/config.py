@@ -39,9 +39,10 @@ def build_lxc_config(
         DriverError: The configuration cannot be used on this host.
     """
     return Configuration(
-        name=instance.name,
+        name=instance.qualified_name,
+        hostname=instance.name,
         rootfs=rootfs,
-        group=cgroup_name(instance.name, instance.id, member),
+        group=cgroup_name(instance.qualified_name, instance.id, member),
         lxc_log=paths.lxc_log,
         console=paths.console,
         stopped=paths.stopped,
@@ -52,7 +53,7 @@ def build_lxc_config(
         nesting=is_true(instance.config.get("security.nesting")),
         architecture=instance.container.architecture,
         seccomp=write_seccomp(instance, paths.devices / "seccomp"),
-        apparmor=apparmor.label(instance.name),
+        apparmor=apparmor.label(instance.qualified_name),
         own_policy=apparmor.has_stacking,
         raw=instance.config.get("raw.lxc", ""),
         mount_hook=nvidia.find_hook() if wants_nvidia(instance.config) else None,

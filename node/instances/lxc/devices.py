@@ -97,7 +97,7 @@ class DeviceManager:
                 await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
             except DriverError as error:
                 logger.warning(
-                    "failed to set device limits", container=instance.name, device=plug.name, error=str(error)
+                    "failed to set device limits", container=instance.qualified_name, device=plug.name, error=str(error)
                 )
 
     async def reattach(self, live: ContainerHandle) -> None:
@@ -391,11 +391,11 @@ class DeviceManager:
                 if (node := entry.get("path") or entry["source"]) in nodes:
                     continue
                 nodes.add(node)
-            volume, shifted = self._volume(name, entry, is_mapped)
+            volume, shifted = self._volume(instance.project, name, entry, is_mapped)
             kept, nvidia = device_keys(instance.status.volatile, name), is_true(instance.config.get("nvidia.runtime"))
             yield DeviceContext(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools)
 
-    def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
+    def _volume(self, project: str, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
         """Return the path of a disk device's custom volume and whether to use an ID-mapped mount.
 
         The path is None for other devices.
@@ -403,13 +403,13 @@ class DeviceManager:
         if entry["type"] != "disk" or not entry.get("pool"):
             return None, False
         try:
-            volume, path = self._storage.volumes.find_for_disk(entry)
+            volume, path = self._storage.volumes.find_for_disk(project, entry)
         except NotFound as error:
             raise NotFound(f"Device '{name}' cannot be added: {error}") from None
         return path, is_mapped and volume.is_mapped and supports_idmapped_mount(path)
 
     def _paths(self, instance: Expanded) -> ContainerPaths:
-        return ContainerPaths(self._directory, instance.name)
+        return ContainerPaths(self._directory, instance.qualified_name)
 
 
 def _check_not_ended(live: ContainerHandle) -> None:

@@ -74,7 +74,7 @@ class LxcDriver:
         return await self._lxcfs.mounts_for_start()
 
     async def start(self, instance: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
-        paths = self._paths(instance.name)
+        paths = self._paths(instance.qualified_name)
         configuration = build_lxc_config(
             instance,
             paths,

@@ -23,7 +23,7 @@ from lxdnode.node.instances.maas.devices import (
     check_not_registered,
     sync_device,
 )
-from lxdnode.node.instances.records import CONTAINERS, KIND, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, find_qualified
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -40,6 +40,11 @@ def _has_maas_nic(devices: Mapping[str, Mapping[str, str]]) -> bool:
     return any(device.get("type") == "nic" and _KEYS.keys() & device.keys() for device in devices.values())
 
 
+def _hostname(instance: Expanded) -> str:
+    """Return a container's name in MAAS, which allows no underscore."""
+    return instance.qualified_name.lower().replace("_", "--")
+
+
 def device_spec(instance: Expanded | None) -> DeviceSpec:
     """Return the desired MAAS device for a container.
 
@@ -51,7 +56,7 @@ def device_spec(instance: Expanded | None) -> DeviceSpec:
         subnets = {nic[key]: nic.get(address, "").replace("none", "") for key, address in _KEYS.items() if nic.get(key)}
         if subnets and nic["type"] == "nic" and nic.get("hwaddr"):
             interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
-    return DeviceSpec(instance.name.lower(), tuple(interfaces)) if instance and interfaces else DeviceSpec()
+    return DeviceSpec(_hostname(instance), tuple(interfaces)) if instance and interfaces else DeviceSpec()
 
 
 def device_identifiers(*instance: Expanded | None) -> DeviceIdentifiers:
@@ -60,7 +65,7 @@ def device_identifiers(*instance: Expanded | None) -> DeviceIdentifiers:
     keys = [(key, value) for volume in existing for key, value in volume.status.volatile.items()]
     own = [device.get("hwaddr", "") for volume in existing for device in volume.devices.values()]
     addresses = {value.lower() for value in [*own, *(value for key, value in keys if key.endswith(".hwaddr"))] if value}
-    return DeviceIdentifiers(frozenset(volume.name.lower() for volume in existing), frozenset(addresses))
+    return DeviceIdentifiers(frozenset(_hostname(volume) for volume in existing), frozenset(addresses))
 
 
 class Registration:
@@ -149,7 +154,8 @@ class Registration:
             view = self._node.store.view()
             container = view.get(CONTAINERS, id)
             if container is None or container.phase in ("pending", "deleting"):
-                if not any(view.find(KIND, name) not in (None, id) for name in identifiers.names):
+                names = {*identifiers.names, *(name.replace("--", "_", 1) for name in identifiers.names)}
+                if not any(find_qualified(view, name) not in (None, id) for name in names):
                     await sync_device(maas, self._machine, DeviceSpec(), identifiers)
             elif container.member == self._node.member:  # Otherwise its member has updated MAAS.
                 instance = expand(view, id)

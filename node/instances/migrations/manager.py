@@ -136,7 +136,7 @@ class Migrations:
                 await sink.accept()
                 await self._containers.runner.resume_after_move(id)
         except (DriverError, NodeError):
-            await self._containers.runner.kill_by_name(expand(self._node.store.view(), id).name)
+            await self._containers.runner.kill_by_name(expand(self._node.store.view(), id).qualified_name)
             await self._containers.delete(id, requestor)
             raise
 
@@ -177,7 +177,7 @@ class Migrations:
         instance, live = expand(view, id), self._containers.runner.live(id)
         if live is None:
             raise NodeError("The container stopped during the migration")
-        directory = self._containers.runner.paths(instance.name).devices / "leaving"
+        directory = self._containers.runner.paths(instance.qualified_name).devices / "leaving"
         async with live_cutover(self._containers, instance, live, directory / FINAL):
             yield directory
         await self._containers.runner.reports.report(id, STOPPED, "instance-stopped")
@@ -204,14 +204,16 @@ class Migrations:
             return None
         names = [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         opened = partial(self._streams, container, names, freezer_for(self._containers.runner.live(id)))
-        return BtrfsSource(opened, container.name, self._storage.driver(container.pool).config.get("rsync.bwlimit", ""))
+        return BtrfsSource(
+            opened, container.qualified_name, self._storage.driver(container.pool).config.get("rsync.bwlimit", "")
+        )
 
     @asynccontextmanager
     async def _streams(
         self, container: Container, snapshots: list[str], freeze: Freezer | None, fits: Fits
     ) -> AsyncIterator[list[tuple[Subvolume, AsyncGenerator[bytes, None]]]]:
         async with self._storage.streams.readonly_copies(
-            container.pool, container.name, snapshots, fits, freeze
+            container.pool, container.qualified_name, snapshots, fits, freeze
         ) as copies:
             yield [(item, btrfs.send(path, base)) for item, path, base in copies]
 
@@ -220,7 +222,7 @@ class Migrations:
         self, view: View, id: str, snapshot: str, container_only: bool
     ) -> AsyncIterator[list[VolumeToSend]]:
         storage, container = self._storage, expand(view, id).container
-        pool, name = container.pool, container.name
+        pool, name = container.pool, container.qualified_name
         names = [snapshot] if snapshot else [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         async with storage.snapshots.mounted(pool, name, names) as paths:
             sent = [VolumeToSend(f"{name}/{item}", path) for item, path in paths.items()]
@@ -245,7 +247,10 @@ def with_local_pool(view: View, wanted: instance_db.ContainerSpec) -> instance_d
         Invalid: No suitable storage pool was found.
     """
     profiles = [
-        profile for _, profile in find_profiles_for_create(view, wanted.profiles or list(instance_db.DEFAULT_PROFILES))
+        profile
+        for _, profile in find_profiles_for_create(
+            view, wanted.project, wanted.profiles or list(instance_db.DEFAULT_PROFILES)
+        )
     ]
     own = next((name for name, device in wanted.devices.items() if is_root(device)), "")
     pools = sorted(pool.name for _, pool in view.all(POOLS))

@@ -13,12 +13,12 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver import CheckpointDriver
-from lxdnode.node.instances.records import Snapshot
+from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.instances.running.handle import ContainerPaths
+from lxdnode.node.instances.validation import profile_ids
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
 from lxdnode.node.migration.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
-from lxdnode.node.profiles.records import KIND as PROFILE
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, populate_volume
 from lxdnode.node.storage.instance_volumes import Storage
@@ -77,9 +77,10 @@ class ContainerSink:
         header = await self._sink.receive_header()
         await self._sink.send_header(native=self._storage.streams.supports_migration(pool))
         view = self._node.store.view()
+        project = expand(view, self._id).project
         for snapshot in header.snapshots:
             check_name(snapshot.name)
-        return tuple(_snapshot_record(view, snapshot, self._with_checkpoints) for snapshot in header.snapshots)
+        return tuple(_snapshot_record(view, project, snapshot, self._with_checkpoints) for snapshot in header.snapshots)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
         """Receive the snapshot volumes, then the container's root volume."""
@@ -137,20 +138,19 @@ class ContainerSink:
         await self._sink.finish()
 
 
-def _snapshot_record(view: View, sent: messages.Snapshot, with_checkpoints: bool) -> Snapshot:
+def _snapshot_record(view: View, project: str, sent: messages.Snapshot, with_checkpoints: bool) -> Snapshot:
     """Build a snapshot record from a migration message, dropping profiles that do not exist here.
 
     Args:
         with_checkpoints: The snapshot's checkpoint is transferred.
     """
-    ids = (view.find(PROFILE, name) for name in sent.profiles)
     return Snapshot(
         name=sent.name,
         architecture=name_of(sent.architecture) or host_architectures()[0],
         ephemeral=sent.ephemeral,
         config=sent.config,
         devices=sent.devices,
-        profiles=[id for id in ids if id is not None],
+        profiles=profile_ids(view, project, sent.profiles),
         created_at=_clamp_timestamp(sent.created_at),
         last_used_at=_clamp_timestamp(sent.last_used_at),
         expires_at=_clamp_timestamp(sent.expires_at),

@@ -13,6 +13,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, check_created, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 
@@ -41,8 +42,8 @@ def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_
     if live and name != container.name:
         raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
     if name != container.name:
-        validation.check_name(name, "Invalid container name")
-        name_reservations.reserve(tx, id, name)
+        validation.check_name_in_project(container.project, name)
+        name_reservations.reserve(tx, id, qualify(container.project, name))
     tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
 
 
@@ -76,13 +77,13 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     if live and before != after:
         raise NodeError(_IDMAP_MISMATCH.format(container.name, before, after))
     name_reservations.release(tx, id)
+    moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
     if name != container.name:
-        tx.release_name(KIND, container.name)
-        tx.register_name(KIND, name, id, f"Name '{name}' already in use")
-        snapshot_db.rename_parent(tx, id, container.name, name)
+        tx.release_name(KIND, container.name, container.project)
+        tx.register_name(KIND, name, id, f"Name '{name}' already in use", project=container.project)
+        snapshot_db.rename_parent(tx, id, container, moved)
         kept |= cloud_init.new_id()
     backup_db.delete_all_records(tx, id)
-    moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
     tx.put(CONTAINERS, id, moved)
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))

@@ -64,11 +64,11 @@ async def live_cutover(
                 has_left = True
     except DriverError as error:
         if not is_written:
-            raise checkpoint_failure(instance.name, error) from None
+            raise checkpoint_failure(instance.qualified_name, error) from None
         if not has_left:
             raise
         logger.warning(
-            "killing the source processes of a migrated container", container=instance.name, error=str(error)
+            "killing the source processes of a migrated container", container=instance.qualified_name, error=str(error)
         )
         await live.running.kill()
     finally:

@@ -39,6 +39,7 @@ from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint
 from lxdnode.node.storage.instance_volumes import Storage
@@ -59,6 +60,7 @@ class HandoverRequest(msgspec.Struct):
     """Request from the source member of a move, asking the target to fetch a container and take it over.
 
     Attributes:
+        name: The container's new name within its project.
         live: This is a live move, and the data includes a CRIU checkpoint.
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
@@ -121,7 +123,7 @@ class Moves:
         if self.is_shared(id):
             point_of_no_return()
             await self._storage.shared.release(
-                self._get(id).pool, self._get(id).name, self._root_volumes.snapshot_names(id)
+                self._get(id).pool, self._get(id).qualified_name, self._root_volumes.snapshot_names(id)
             )
         with interruptible():  # The caller rolls the move back, unless the target has committed first.
             await self._request_receive(id, target, handover)
@@ -129,7 +131,9 @@ class Moves:
 
     async def _begin(self, id: str, handover: HandoverRequest, requestor: str) -> None:
         container, backups = self._get(id), [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
-        intent = MoveIntent("send", container.pool, container.name, self._root_volumes.snapshot_names(id), backups)
+        intent = MoveIntent(
+            "send", container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), backups
+        )
         self._node.local_state.put(MOVES, id, intent)
         await self._transact(
             requestor, lambda tx: move_db.begin(tx, id, handover.name, handover.operation, live=handover.live)
@@ -212,7 +216,7 @@ class Moves:
         """Send one rsync pass of a container's root volume during a live move."""
         container = self._get_outgoing(id)
         with self._containers.transfers.sending(id):
-            async with self._storage.mounted(container.pool, container.name) as volume:
+            async with self._storage.mounted(container.pool, container.qualified_name) as volume:
                 await live_sync.send(volume, socket, is_last=is_last)
 
     def stream_optimized(self, id: str, move: str, last: str, nested: bool) -> AsyncIterator[bytes]:
@@ -222,7 +226,7 @@ class Moves:
         """
         container = self._get_outgoing(id)
         spec = TransferSpec(
-            id, container.pool, container.name, self._root_volumes.snapshot_names(id), move, last, nested
+            id, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), move, last, nested
         )
         return self._report_failure(id, self._storage.streams.send(spec))
 
@@ -240,7 +244,7 @@ class Moves:
         return container
 
     async def _stream(self, container: Container, snapshot: str) -> AsyncGenerator[bytes, None]:
-        name = f"{container.name}/{snapshot}" if snapshot else container.name
+        name = f"{container.qualified_name}/{snapshot}" if snapshot else container.qualified_name
         async with self._storage.mounted(container.pool, name) as volume, aclosing(tar_transfer.send(volume)) as blocks:
             async for block in blocks:
                 yield block
@@ -256,9 +260,9 @@ class Moves:
                 raise NodeError(move_db.RUNNING_ERROR)
             instance, snapshots = expand(self._node.store.view(), id), self._root_volumes.snapshot_names(id)
             container, copied = instance.container, [] if container_only else snapshots
-            await self._check_no_orphans(pool, container.name, copied)
+            await self._check_no_orphans(pool, container.qualified_name, copied)
             self._node.local_state.put(
-                MOVES, id, MoveIntent("pool", container.pool, container.name, snapshots, target=pool)
+                MOVES, id, MoveIntent("pool", container.pool, container.qualified_name, snapshots, target=pool)
             )
             try:
                 await self._transact(requestor, lambda tx: move_db.begin(tx, id, container.name, operation))
@@ -306,7 +310,9 @@ class Moves:
         async with self._node.locks.hold(id, "move"), Rollback() as undo:
             container = self._get(id)
             self._node.local_state.put(
-                MOVES, id, MoveIntent(side, container.pool, container.name, self._root_volumes.snapshot_names(id))
+                MOVES,
+                id,
+                MoveIntent(side, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id)),
             )
             undo.add("finalize the move", self._finalize_in_background, id)
             yield
@@ -346,7 +352,7 @@ class Moves:
         )
         if intent is not None and intent.operation == request.operation:
             self._check_not_restarted(id, request)
-            async with self._storage.mounted(container.pool, request.name) as volume:
+            async with self._storage.mounted(container.pool, self._new_volume_name(id, request)) as volume:
                 await self._synchronize(volume, id, request)
             return
         if intent is not None:  # Left by an earlier move that failed.
@@ -354,9 +360,11 @@ class Moves:
             self._clear_intent(id)
         pool, snapshots = container.pool, self._root_volumes.snapshot_names(id)
         await self._check_can_receive(id, request, pool, snapshots)
-        check_name_unused(self._node.local_state, id, pool, request.name)
+        check_name_unused(self._node.local_state, id, pool, self._new_volume_name(id, request))
         self._node.local_state.put(
-            MOVES, id, MoveIntent("receive", pool, request.name, snapshots, operation=request.operation)
+            MOVES,
+            id,
+            MoveIntent("receive", pool, self._new_volume_name(id, request), snapshots, operation=request.operation),
         )
         await self._fetch(id, request, pool, snapshots)
         await self._root_volumes.set_quota(msgspec.structs.replace(container, name=request.name), root_size(instance))
@@ -366,7 +374,7 @@ class Moves:
         """Commit the move of a container whose data has arrived, and resume its processes if the move is live."""
         id, runner = instance.id, self._containers.runner
         await self._root_volumes.sync_to_disk(
-            instance.container.pool, request.name, self._root_volumes.snapshot_names(id)
+            instance.container.pool, self._new_volume_name(id, request), self._root_volumes.snapshot_names(id)
         )
         if request.live:
             await runner.start(id, event="", stateful=True, held=True)
@@ -378,9 +386,9 @@ class Moves:
     async def _check_can_receive(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
         with trio.move_on_after(_CLEANUP_TIMEOUT):  # A move of a container with this name may just have been aborted.
             for other, left in list(self._node.local_state.all(MOVES, MoveIntent)):
-                if (left.pool, left.name) == (pool, request.name) and other != id:
+                if (left.pool, left.name) == (pool, self._new_volume_name(id, request)) and other != id:
                     await self._try_finalize(other)
-        await self._check_no_orphans(pool, request.name, snapshots)
+        await self._check_no_orphans(pool, self._new_volume_name(id, request), snapshots)
         if request.live:
             self._containers.runner.checkpoints.require("Unable to perform container live migration.")
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
@@ -395,6 +403,10 @@ class Moves:
                 f"The target member restarted while container '{request.name}' was being moved. Retry the move"
             )
 
+    def _new_volume_name(self, id: str, request: HandoverRequest) -> str:
+        """Return the qualified name that a container has on this member after a move."""
+        return qualify(self._get(id).project, request.name)
+
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
         host = self._containers.host
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)
@@ -405,7 +417,9 @@ class Moves:
         except Unavailable:
             raise  # The transaction may have committed anyway. `_finalize` finds out.
         except NodeError:
-            await self._containers.runner.kill_by_name(request.name)  # The processes resume on the source.
+            await self._containers.runner.kill_by_name(
+                self._new_volume_name(id, request)
+            )  # The processes resume on the source.
             raise
 
     async def _check_no_orphans(self, pool: str, name: str, snapshots: list[str]) -> None:
@@ -437,16 +451,18 @@ class Moves:
         if has_streams and await self._fetch_streams(id, request, pool, snapshots, size):
             return
         fill_volume = partial(self._synchronize, id=id, request=request) if request.live else fill
-        await storage.fill_container(pool, request.name, fill_volume, size, trust_checkpoint)
+        await storage.fill_container(pool, self._new_volume_name(id, request), fill_volume, size, trust_checkpoint)
         for snapshot in snapshots:
             fill_snapshot = partial(fill, snapshot=snapshot)
-            await storage.snapshots.fill(pool, request.name, snapshot, fill_snapshot, size, trust_checkpoint)
+            await storage.snapshots.fill(
+                pool, self._new_volume_name(id, request), snapshot, fill_snapshot, size, trust_checkpoint
+            )
 
     async def _fetch_streams(
         self, id: str, request: HandoverRequest, pool: str, snapshots: list[str], size: str
     ) -> bool:
         """Fetch a container as optimized send streams. Return False if the source's version does not support them."""
-        spec = TransferSpec(id, pool, request.name, snapshots)
+        spec = TransferSpec(id, pool, self._new_volume_name(id, request), snapshots)
         if last := self._storage.streams.move_cache.last_move(pool, id):
             try:
                 return await self._fetch_since(last, request.member, spec, size)

@@ -68,7 +68,7 @@ class AddressGuard:
         allocate = partial(ip_allocations.allocate, id=id, servers=servers, in_use=in_use)
         allocate(tx := Tx(self._node.log.state))
         if not tx.is_empty:
-            await self._reports.transact(f"allocate addresses for container {instance.name}", allocate)
+            await self._reports.transact(f"allocate addresses for container {instance.qualified_name}", allocate)
         return expand(self._node.store.view(), id)
 
     def check_start(self, instance: Expanded) -> None:
@@ -81,7 +81,7 @@ class AddressGuard:
         """Reserve a container's addresses while it starts."""
         validation.check_start(self._node.store.view(), instance)
         for reason in validation.unserved_addresses(self._node.store.view(), instance):
-            logger.warning("static address has no effect", container=instance.name, reason=reason)
+            logger.warning("static address has no effect", container=instance.qualified_name, reason=reason)
         wanted = _addresses(used_by.nics_of(instance))
         with self._reserve(instance, wanted):
             conflicts = dict(self._remote_conflicts(instance, wanted))
@@ -90,7 +90,7 @@ class AddressGuard:
                 return
             try:
                 announce = partial(_announce_start, id=instance.id, wanted=wanted, conflicts=conflicts)
-                await self._reports.transact(f"reserve the addresses of container {instance.name}", announce)
+                await self._reports.transact(f"reserve the addresses of container {instance.qualified_name}", announce)
                 yield
             except Exception:
                 await self._reports.report_exited(instance.id)

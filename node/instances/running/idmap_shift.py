@@ -23,6 +23,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.intents import SHIFTS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_copies, volume_snapshots, volumes_db
 from lxdnode.node.storage.instance_volumes import Storage
@@ -150,7 +151,7 @@ class RootfsShifter:
             with log_recovery_errors(container=id):
                 try:
                     instance = expand(self._node.store.view(), id)
-                    rootfs = self._storage.root(instance.container.pool, instance.name)
+                    rootfs = self._storage.root(instance.container.pool, instance.qualified_name)
                     await self._shifts.current_idmap(id, rootfs, _rootfs_idmap(instance))
                 except NotFound:
                     self.clear_intent(id)
@@ -187,7 +188,7 @@ class VolumeShifter:
             DriverError: Another container is using one of the volumes with a different ID map.
         """
         async with AsyncExitStack() as stack:
-            for id in sorted(self._volumes(disks)):
+            for id in sorted(self._volumes(expand(self._node.store.view(), container).project, disks)):
                 async with self._node.locks.hold(f"owners:{id}", "use"):
                     volume, path = self._find(id)
                     volumes_db.check_mountable(volume)
@@ -213,14 +214,18 @@ class VolumeShifter:
         starting = {
             instance_id: view.get(CONTAINERS, instance_id) for instance_id, volume in self._starting if volume == id
         }
-        running = {instance_id: name for instance_id, name, disks in self._users() if id in self._volumes(disks)}
-        return {instance_id: record.name for instance_id, record in starting.items() if record} | running
+        running = {
+            instance_id: name
+            for instance_id, name, disks in self._users()
+            if id in self._volumes(split_qualified(name)[0], disks)
+        }
+        return {instance_id: record.qualified_name for instance_id, record in starting.items() if record} | running
 
-    def _volumes(self, disks: Iterable[Mapping[str, str]]) -> set[str]:
-        """Return the IDs of this member's custom volumes that the given disk devices refer to."""
+    def _volumes(self, project: str, disks: Iterable[Mapping[str, str]]) -> set[str]:
+        """Return the IDs of this member's custom volumes that disk devices in a project refer to."""
         view, member = self._node.store.view(), self._node.member
         named = [disk for disk in disks if disk.get("type") == "disk" and disk.get("pool") and disk.get("source")]
-        return {id for disk in named if (id := volumes_db.find(view, disk, member)) is not None}
+        return {id for disk in named if (id := volumes_db.find(view, project, disk, member)) is not None}
 
     def _find(self, id: str) -> tuple[Volume, Path]:
         """Return the record and path of a custom volume on this member.

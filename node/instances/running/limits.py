@@ -17,6 +17,7 @@ from lxdnode.drivers.linux.cgroup import Layout, Setting
 from lxdnode.drivers.linux.limits import Rates, parse_rates
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.profiles.instance_keys import parse_allowance
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage.instance_volumes import Storage
 
 logger = structlog.get_logger(__name__)
@@ -38,9 +39,11 @@ class CgroupLimits:
         self._live = live
         self._is_rebalance_due = False
 
-    def start_settings(self, config: Mapping[str, str], devices: Devices, rootfs: Path, cpus: str) -> list[Setting]:
+    def start_settings(
+        self, project: str, config: Mapping[str, str], devices: Devices, rootfs: Path, cpus: str
+    ) -> list[Setting]:
         """Return the cgroup settings for a container start, omitting kernel defaults. May raise DriverError."""
-        rates = self._rates(devices, rootfs)
+        rates = self._rates(project, devices, rootfs)
         defaults = [*settings({}, self._layout), *limits.disk_rates(self._layout, dict.fromkeys(rates, ()))]
         wanted = [*settings(config, self._layout), *limits.disk_rates(self._layout, rates)]
         chosen = limits.cpus(cpus) if cpus else []
@@ -53,8 +56,9 @@ class CgroupLimits:
     def apply(self, live: ContainerHandle, config: Mapping[str, str], devices: Devices, rootfs: Path) -> None:
         """Apply a new configuration's limits to a running container. On DriverError, the old limits are restored."""
         old, new = settings(live.applied, self._layout), settings(config, self._layout)
-        before = self._rates(live.desired_devices, rootfs)
-        after = self._rates(devices, rootfs)
+        project = split_qualified(live.running.name)[0]
+        before = self._rates(project, live.desired_devices, rootfs)
+        after = self._rates(project, devices, rootfs)
         devices_of_either = before.keys() | after.keys()
         old += limits.disk_rates(self._layout, {device: before.get(device, []) for device in devices_of_either})
         new += limits.disk_rates(self._layout, {device: after.get(device, []) for device in devices_of_either})
@@ -72,13 +76,14 @@ class CgroupLimits:
         Raises:
             DriverError: A limit could not be written.
         """
-        groups, rates = live.running.groups, self._rates(live.desired_devices, rootfs)
+        project = split_qualified(live.running.name)[0]
+        groups, rates = live.running.groups, self._rates(project, live.desired_devices, rootfs)
         wanted = [*settings(live.applied, self._layout), *limits.disk_rates(self._layout, rates)]
         groups.write(
             controller for controller in wanted if groups.read(controller.controller, controller.file) is not None
         )
 
-    def _rates(self, devices: Devices, rootfs: Path) -> dict[str, list[Rates]]:
+    def _rates(self, project: str, devices: Devices, rootfs: Path) -> dict[str, list[Rates]]:
         """Return the I/O rate limits of a container's disk devices, grouped by host block device."""
         by_device: dict[str, list[Rates]] = {}
         for entry in _disks(devices).values():
@@ -88,7 +93,7 @@ class CgroupLimits:
             if is_root(entry):
                 source = rootfs
             elif entry.get("pool"):
-                _volume, source = self._storage.volumes.find_for_disk(entry)
+                _volume, source = self._storage.volumes.find_for_disk(project, entry)
             else:
                 source = source_path.volume_of(Path(entry["source"]), self._pools)
             if source.exists():

@@ -20,5 +20,5 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
     instance = expand(node.store.view(), id)
     instance_db.fill_volatile(Tx(node.log.state), id, runner.host)  # Dry run, for validation only.
     if instance.config.get("raw.apparmor") and runner.live(id) is None:
-        await runner.apparmor.check(start_settings.confinement(instance.name, instance.config))
+        await runner.apparmor.check(start_settings.confinement(instance.qualified_name, instance.config))
     await runner.driver.validate(instance.config)

@@ -14,7 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver import InstanceDriver
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, KIND, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, Expanded, expand, find_qualified
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -56,7 +56,7 @@ class Reattacher:
     ) -> Iterator[tuple[Expanded, RunningInstance]]:
         """Yield the running containers that belong to this member, and log a warning for each of the others."""
         for name, running in running_now.items():
-            id = view.find(KIND, name)
+            id = find_qualified(view, name)
             container = None if id is None else view.get(CONTAINERS, id)
             if id is None or container is None or container.member != self._node.member:
                 message = "running container is not recorded on this member (see lxd-node adopt)"
@@ -97,7 +97,7 @@ class Reattacher:
                 cleaned up too.
         """
         stopped = self._recorded_but_not_running(view)
-        failed = {id: name for name in interrupted_starts if (id := view.find(KIND, name))}
+        failed = {id: name for name in interrupted_starts if (id := find_qualified(view, name))}
         async with trio.open_nursery() as nursery:  # Finish before any of them is started again.
             for id, name in (stopped | failed).items():
                 nursery.start_soon(self._clear, id, name)
@@ -119,7 +119,7 @@ class Reattacher:
     def _recorded_but_not_running(self, view: View) -> dict[str, str]:
         """Return the names, by ID, of this member's containers that are recorded as running but are not."""
         return {
-            id: container.name
+            id: container.qualified_name
             for id, container in view.all(CONTAINERS)
             if container.member == self._node.member
             and not self._containers.live(id)

@@ -238,7 +238,7 @@ class Runner:
         Raises:
             DriverError: The rootfs is not a real directory.
         """
-        return self._storage.root(instance.container.pool, instance.name)
+        return self._storage.root(instance.container.pool, instance.qualified_name)
 
     async def disk_usage(self, instance: Expanded) -> int | None:
         """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
@@ -265,7 +265,7 @@ class Runner:
     async def _start(self, instance: Expanded, event: str, stateful: bool, held: bool) -> None:
         id = instance.id
         await self._prepare_host(instance)
-        paths, rootfs = self.paths(instance.name), self.rootfs(instance)
+        paths, rootfs = self.paths(instance.qualified_name), self.rootfs(instance)
         idmapped, disk_map = await self.rootfs_shifter.prepare(instance, rootfs)
         if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat indefinitely.
             await self.before_start(instance)
@@ -292,7 +292,7 @@ class Runner:
             running = await self.driver.start(instance, spec, undo)
             live = ContainerHandle(running, instance, attached, listening)
             live.pausing = held
-            undo.add(f"kill {instance.name}", live.abort)
+            undo.add(f"kill {instance.qualified_name}", live.abort)
             self._watch(id, live)
             async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
                 await self.driver.devices.post_start(instance, live)
@@ -323,18 +323,18 @@ class Runner:
     async def _prepare_host(self, instance: Expanded) -> None:
         """Prepare the host for a container start. None of this needs a rollback if the start fails."""
         self.maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
-        await self._storage.make_ready(instance.container.pool, instance.name)
+        await self._storage.make_ready(instance.container.pool, instance.qualified_name)
         self._warn_about_host(instance)
-        await self._storage.shared.acquire_custom_volumes(instance.devices.values())
+        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         if wanted := instance.config.get("linux.kernel_modules"):
             await kernel_modules.load(wanted)
         await self._networks.write_static_leases(instance)
-        await trio.to_thread.run_sync(self.paths(instance.name).create_directories)
+        await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
 
     def _warn_about_host(self, instance: Expanded) -> None:
         """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
         ignored = ignored_limits(instance.config, instance.devices, self.layout)
-        if instance.config.get("raw.apparmor") and not self.apparmor.label(instance.name):
+        if instance.config.get("raw.apparmor") and not self.apparmor.label(instance.qualified_name):
             ignored["raw.apparmor"] = "the kernel has no AppArmor support"
         if (
             root_disk(instance.devices)[1].get("size")
@@ -343,7 +343,7 @@ class Runner:
             ignored["size"] = f'storage pool "{instance.container.pool}" does not support quotas'
         for key, cause in ignored.items():
             logger.warning(
-                "configuration key has no effect on this host", container=instance.name, key=key, cause=cause
+                "configuration key has no effect on this host", container=instance.qualified_name, key=key, cause=cause
             )
 
     async def _prepare(
@@ -355,14 +355,16 @@ class Runner:
             cpus: The container's cpuset, or "" for all CPUs.
         """
         rootfs = self.rootfs(instance)
-        undo.add(f"remove the devices of {instance.name}", self.driver.devices.clean, instance.name)
+        undo.add(f"remove the devices of {instance.qualified_name}", self.driver.devices.clean, instance.qualified_name)
         attached = await trio.to_thread.run_sync(self.driver.devices.prepare, instance)
         attached |= await self.driver.builtin_devices()
         limits = await run_blocking(
-            instance.id, self._limits.start_settings, instance.config, instance.devices, rootfs, cpus
+            instance.id, self._limits.start_settings, instance.project, instance.config, instance.devices, rootfs, cpus
         )
-        undo.add(f"unload the AppArmor profile of {instance.name}", self.apparmor.unload, instance.name)
-        await self.apparmor.load(start_settings.confinement(instance.name, instance.config))
+        undo.add(
+            f"unload the AppArmor profile of {instance.qualified_name}", self.apparmor.unload, instance.qualified_name
+        )
+        await self.apparmor.load(start_settings.confinement(instance.qualified_name, instance.config))
         return attached, limits
 
     async def _fill_volatile(self, id: str) -> None:
@@ -433,11 +435,11 @@ class Runner:
         if instance.devices != live.desired_devices:
             live.desired_devices = instance.devices
             self._device_watcher.refresh()
-        save_applied(self.paths(instance.name).applied, live)
+        save_applied(self.paths(instance.qualified_name).applied, live)
         live.devlxd_events.publish_config_events(before, instance.config)
         if before.get("limits.cpu") != instance.config.get("limits.cpu"):
             self._limits.write_cpus(self._limits.balance({}))
-        await self._storage.shared.acquire_custom_volumes(instance.devices.values())
+        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         with self.addresses.changing(instance, live):
             await self._networks.write_static_leases(instance)  # Before a new NIC asks for its address.
             await self.driver.devices.reconcile(instance, live)
@@ -445,9 +447,9 @@ class Runner:
     async def _apply_apparmor_and_limits(self, instance: Expanded, live: ContainerHandle) -> None:
         async with Rollback() as undo:
             if any(instance.config.get(key) != live.applied.get(key) for key in start_settings.APPARMOR_KEYS):
-                before = start_settings.confinement(instance.name, live.applied)
+                before = start_settings.confinement(instance.qualified_name, live.applied)
                 undo.add("restore the previous AppArmor profile", self.apparmor.load, before)
-                await self.apparmor.load(start_settings.confinement(instance.name, instance.config))
+                await self.apparmor.load(start_settings.confinement(instance.qualified_name, instance.config))
             await run_blocking(
                 instance.id, self._limits.apply, live, instance.config, instance.devices, self.rootfs(instance)
             )
@@ -457,7 +459,8 @@ class Runner:
         instance = expand(self._node.store.view(), id)
         if volatile.has_missing_keys(instance.status.volatile, instance.devices):
             await self.reports.transact(
-                f"attach devices to container {instance.name}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
+                f"attach devices to container {instance.qualified_name}",
+                lambda tx: instance_db.fill_volatile(tx, id, self.host),
             )
         return await self.addresses.allocate(id, in_use=True)
 
@@ -520,9 +523,9 @@ class Runner:
             await self.reports.report(id, self.state(id))
             return
         instance = expand(self._node.store.view(), id)
-        running = await self.driver.find(instance.name)
+        running = await self.driver.find(instance.qualified_name)
         if running is not None:
-            await trio.to_thread.run_sync(self.paths(instance.name).create_directories)
+            await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
             await self._reattach(instance, running)
 
     async def kill_by_name(self, name: str) -> None:
@@ -554,7 +557,7 @@ class Runner:
 
         If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
         """
-        id, paths = instance.id, self.paths(instance.name)
+        id, paths = instance.id, self.paths(instance.qualified_name)
         live = ContainerHandle(running, instance, load_attached_devices(paths.attached_devices), None)
         if (saved := load_applied(paths.applied)) is not None:
             live.applied, live.desired_devices = saved.config, saved.devices
@@ -565,7 +568,9 @@ class Runner:
                 await live.abort()
             except DriverError as error:  # This must not prevent the daemon from starting.
                 logger.error(
-                    "failed to kill container after an interrupted start", container=instance.name, error=str(error)
+                    "failed to kill container after an interrupted start",
+                    container=instance.qualified_name,
+                    error=str(error),
                 )
                 live.busy = False
         elif running.groups.is_pinning:

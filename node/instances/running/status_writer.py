@@ -140,9 +140,9 @@ class StatusWriter:
                 self.enqueue(id, StatusReport(STOPPED))
 
     def name(self, id: str) -> str:
-        """Return a container's name for use in messages, or its ID if it no longer exists."""
+        """Return a container's qualified name, or its ID if it no longer exists."""
         record = self._node.store.view().get(CONTAINERS, id)
-        return record.name if record else id
+        return record.qualified_name if record else id
 
     async def transact(self, request: str, rule: Callable[[Tx], T]) -> T:
         """Commit a transaction on behalf of the current requestor, or of this member if there is none."""

@@ -33,6 +33,7 @@ from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.start_settings import environment
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import with_project
 
 _DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _INVALID_ID = 2**32 - 1
@@ -186,8 +187,10 @@ class ExecSession:
                     status = await command.wait()
                     out.finish()
                     err.finish()
-        url = f"/1.0/containers/{self._instance.name}/logs"
-        return status, {"output": {str(number): f"{url}/{name}" for number, name in enumerate(names, 1)}}
+        urls = (
+            with_project(f"/1.0/containers/{self._instance.name}/logs/{name}", self._instance.project) for name in names
+        )
+        return status, {"output": {str(number): url for number, url in enumerate(urls, 1)}}
 
     async def _attach(self, streams: tuple[int, ...]) -> Command:
         """Start the command with the given stdin, stdout and stderr descriptors, and close them in the daemon."""

@@ -115,13 +115,13 @@ def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = Fals
         volume_description=owner.volume_description,
         expires_at=expires_at,
     )
-    _put_new(tx, container, id, owner.name, snapshot)
+    _put_new(tx, container, id, owner, snapshot)
 
 
-def _put_new(tx: Tx, container: str, id: str, owner: str, snapshot: Snapshot) -> None:
-    full = f"{owner}/{snapshot.name}"
+def _put_new(tx: Tx, container: str, id: str, owner: Container, snapshot: Snapshot) -> None:
+    full = f"{owner.name}/{snapshot.name}"
     try:
-        tx.register_name(KIND, full, id)
+        tx.register_name(KIND, full, id, project=owner.project)
     except AlreadyExists:
         raise NodeError(f"Snapshot '{full}' already exists") from None
     tx.put(SNAPSHOTS, id, snapshot, container)
@@ -132,7 +132,7 @@ def add(tx: Tx, container: str, snapshot: Snapshot) -> None:
     owner = _parent_container(tx, container)
     profiles = [profile for profile_id in snapshot.profiles if (profile := tx.get(PROFILES, profile_id)) is not None]
     devices = with_root_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
-    _put_new(tx, container, str(uuid.uuid4()), owner.name, msgspec.structs.replace(snapshot, devices=devices))
+    _put_new(tx, container, str(uuid.uuid4()), owner, msgspec.structs.replace(snapshot, devices=devices))
 
 
 def change_pool(tx: Tx, container: str, pool: str) -> None:
@@ -171,9 +171,9 @@ def rename(tx: Tx, container: str, id: str, new: str) -> None:
     check_name(new)
     owner, snapshot = _parent_container(tx, container), get(tx, container, id)
     old_name, new_name = f"{owner.name}/{snapshot.name}", f"{owner.name}/{new}"
-    check_name_available(tx, new_name)
-    tx.release_name(KIND, old_name)
-    tx.register_name(KIND, new_name, id)
+    check_name_available(tx, owner.project, new_name)
+    tx.release_name(KIND, old_name, owner.project)
+    tx.register_name(KIND, new_name, id, project=owner.project)
     tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, name=new), container)
 
 
@@ -184,9 +184,9 @@ def set_expiry(tx: Tx, container: str, id: str, expires_at: float) -> None:
         tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, expires_at=expires_at), container)
 
 
-def check_name_available(view: View, full: str) -> None:
+def check_name_available(view: View, project: str, full: str) -> None:
     """Raise AlreadyExists if a snapshot with the given `CONTAINER/SNAPSHOT` name exists."""
-    if view.find(KIND, full) is not None:
+    if view.find(KIND, full, project) is not None:
         raise AlreadyExists(f"Name '{full}' already in use")
 
 
@@ -202,7 +202,7 @@ def delete_record(tx: Tx, container: str, id: str) -> None:
     if owner is None or snapshot is None:
         return
     full = f"{owner.name}/{snapshot.name}"
-    tx.release_name(KIND, full)
+    tx.release_name(KIND, full, owner.project)
     tx.delete(SNAPSHOTS, id, container)
 
 
@@ -227,11 +227,11 @@ def batched_deletions(view: View, container: str, last: Callable[[Tx], None]) ->
     yield last
 
 
-def rename_parent(tx: Tx, container: str, old: str, new: str) -> None:
+def rename_parent(tx: Tx, container: str, old: Container, new: Container) -> None:
     """Update the full names of a container's snapshots after the container is renamed."""
     for id, snapshot in list(tx.all(SNAPSHOTS, container)):
-        tx.release_name(KIND, f"{old}/{snapshot.name}")
-        tx.register_name(KIND, f"{new}/{snapshot.name}", id)
+        tx.release_name(KIND, f"{old.name}/{snapshot.name}", old.project)
+        tx.register_name(KIND, f"{new.name}/{snapshot.name}", id, project=new.project)
 
 
 def _parent_container(tx: Tx, container: str) -> Container:

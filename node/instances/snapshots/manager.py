@@ -87,8 +87,8 @@ class Snapshots:
         async with Rollback() as undo:
             owner = readable(self._node, container)
             self._node.store.dry_run(lambda tx: snapshot_db.reserve(tx, container, id, name))
-            await self._volumes.check_no_orphan(owner.pool, owner.name, name)
-            request = f"snapshot {owner.name}/{name}"
+            await self._volumes.check_no_orphan(owner.pool, owner.qualified_name, name)
+            request = f"snapshot {owner.qualified_name}/{name}"
             await self._node.store.transact(
                 lambda tx: snapshot_db.reserve(tx, container, id, name, stateful=stateful, expires_at=expiry),
                 requestor=requestor,
@@ -96,11 +96,11 @@ class Snapshots:
                 waits=True,
             )
             undo.add("delete the snapshot record", self._delete_record, container, id)
-            undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.name, name)
+            undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.qualified_name, name)
             async with self._with_checkpoint(container, stateful):
                 freeze = None if stateful else freezer_for(self._containers.runner.live(container))
                 with interruptible():
-                    await self._volumes.create(owner.pool, owner.name, name, freeze)
+                    await self._volumes.create(owner.pool, owner.qualified_name, name, freeze)
             point_of_no_return()
             await self._node.store.transact(confirm, requestor=requestor, request=request, undo=undo)
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the snapshot.
@@ -149,11 +149,11 @@ class Snapshots:
             undo.add(
                 f"rename the snapshot volume back to {name}", self._containers.root_volumes.recover_snapshot_rename, id
             )
-            await self._volumes.rename(owner.pool, (owner.name, name), (owner.name, new))
+            await self._volumes.rename(owner.pool, (owner.qualified_name, name), (owner.qualified_name, new))
             await self._node.store.transact(
                 lambda tx: snapshot_db.rename(tx, container, id, new),
                 requestor=requestor,
-                request=f"rename snapshot {owner.name}/{name}",
+                request=f"rename snapshot {owner.qualified_name}/{name}",
                 undo=undo,
             )
         self._clear_intent(id)
@@ -175,10 +175,10 @@ class Snapshots:
             await self._node.store.transact(
                 partial(mark_deleting, id=id),
                 requestor=requestor,
-                request=f"delete snapshot {owner.name}/{name}",
+                request=f"delete snapshot {owner.qualified_name}/{name}",
                 waits=True,
             )
-            await self._volumes.delete(owner.pool, owner.name, name)
+            await self._volumes.delete(owner.pool, owner.qualified_name, name)
             await self._delete_record(container, id)
 
     async def restore(self, container: str, name: str, stateful: bool, requestor: str) -> None:
@@ -242,7 +242,7 @@ class Snapshots:
         view = self._node.store.view()
         owner, snapshot = self._get_container(container), snapshot_db.get(view, container, id)
         lost = self._snapshots_destroyed_by_restore(container, owner, id)
-        await self._volumes.restore(owner.pool, owner.name, snapshot.name, owner.volume)
+        await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
         self._containers.runner.rootfs_shifter.clear_intent(container)
         if not stateful:
             await self._containers.runner.checkpoints.delete(container)
@@ -253,7 +253,7 @@ class Snapshots:
                 raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             instance_db.restore_snapshot(tx, container, id, self._containers.host, stateful=stateful)
 
-        request = f"restore snapshot {owner.name}/{snapshot.name}"
+        request = f"restore snapshot {owner.qualified_name}/{snapshot.name}"
         # Their data is gone, so no record may list them as available. One transaction cannot hold many.
         for newer in lost:
             mark_deleting = partial(snapshot_db.mark_deleting, container=container, id=newer)
@@ -263,7 +263,7 @@ class Snapshots:
         self._containers.runner.maas.schedule_sync(after, expand(view, container))
         await self._containers.root_volumes.apply_quota(after)
         for newer, name in lost.items():
-            await self._volumes.delete(owner.pool, owner.name, name)
+            await self._volumes.delete(owner.pool, owner.qualified_name, name)
             with suppress(Unavailable):  # The deletion is queued, and the restore is complete without it.
                 await self._delete_record(container, newer)
 
@@ -290,7 +290,7 @@ class Snapshots:
         incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)
         for container, owner, id, snapshot in list(incomplete):
             with log_recovery_errors(snapshot=f"{owner.name}/{snapshot.name}"):
-                await self._volumes.delete(owner.pool, owner.name, snapshot.name)
+                await self._volumes.delete(owner.pool, owner.qualified_name, snapshot.name)
                 await self._delete_record(container, id)
 
     async def _recover_intent(self, id: str, intent: SnapshotIntent) -> None:

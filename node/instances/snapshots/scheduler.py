@@ -105,7 +105,7 @@ class Scheduler:
             if instance := self._local_container(id):
                 logger.error(
                     "scheduled snapshot or expiry failed",
-                    container=instance.name,
+                    container=instance.qualified_name,
                     error=error_message(error),
                     retry_in=_RETRY_INTERVAL,
                     exc_info=error if is_internal_error(error) else None,
@@ -165,7 +165,7 @@ class Scheduler:
             await self._node.wait_until_ready()
             await self._snapshots.create_locked(instance.id, "", False, self._requestor)
         except Unavailable as error:  # Containers must be able to start without a quorum.
-            logger.error("startup snapshot was not taken", container=instance.name, error=str(error))
+            logger.error("startup snapshot was not taken", container=instance.qualified_name, error=str(error))
         except (NodeError, DriverError) as error:
             raise NodeError(f"Cannot take the @startup snapshot that snapshots.schedule requires: {error}") from None
 

@@ -33,7 +33,7 @@ def test_empty_config_value_means_unset(world: ContainerDatabase) -> None:
     result = expand(world.view, "c1")
     assert result.config["limits.memory"] == "1GB" and "user.x" not in result.config
     assert result.container.devices == ROOT
-    world.transact(lambda draft: profile_db.replace(draft, "strict", "", {"limits.memory": ""}, plugged))
+    world.transact(lambda draft: profile_db.replace(draft, "default", "strict", "", {"limits.memory": ""}, plugged))
     assert world.view.get_by_name(PROFILES, "strict")[1] == Profile(name="strict", devices=ROOT)
     world.update("c1", config={"limits.memory": "", "user.y": "1"})
     assert "limits.memory" not in expand(world.view, "c1").config
@@ -44,11 +44,11 @@ def test_profile_root_disk_can_change_unless_container_relies_on_it(world: Conta
     world.create("own", devices=ROOT, profiles=["p"])
 
     elsewhere = {"root": ROOT["root"] | {"pool": "other"}}
-    world.transact(lambda draft: profile_db.replace(draft, "p", "", {}, elsewhere))
+    world.transact(lambda draft: profile_db.replace(draft, "default", "p", "", {}, elsewhere))
     world.update("own", profiles=["default"])
     world.create("relies", profiles=["default"])
     with pytest.raises(NodeError, match="relies on this profile's root disk"):
-        world.transact(lambda draft: profile_db.replace(draft, "default", "", {}, NIC))
+        world.transact(lambda draft: profile_db.replace(draft, "default", "default", "", {}, NIC))
 
 
 def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: ContainerDatabase) -> None:

@@ -43,7 +43,7 @@ async def test_source_times_out_on_silent_sink(
 def test_snapshot_with_any_timestamp_can_be_rendered(sent: int) -> None:
     tx = Tx(State())
     tx.put(CONTAINERS, "id", Container(name="c", member=1))
-    record = _snapshot_record(tx, Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
+    record = _snapshot_record(tx, "default", Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
     assert 1970 <= render_snapshot(tx, "id", record).created_at.year <= 9999
 
 

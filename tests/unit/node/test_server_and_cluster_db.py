@@ -192,14 +192,14 @@ def test_invalid_certificate_is_rejected() -> None:
 
 def test_profile_create_update_rename_delete(world: FakeDatabase) -> None:
     id = world.transact(lambda draft: profile_db.create(draft, Profile(name="web", config={"user.a": "1"})))
-    world.transact(lambda draft: profile_db.replace(draft, "web", "for the web", {"user.b": "2"}, {}))
+    world.transact(lambda draft: profile_db.replace(draft, "default", "web", "for the web", {"user.b": "2"}, {}))
     assert world.view.get_by_name(PROFILES, "web") == (
         id,
         Profile(name="web", description="for the web", config={"user.b": "2"}),
     )
-    world.transact(lambda draft: profile_db.rename(draft, "web", "front"))
+    world.transact(lambda draft: profile_db.rename(draft, "default", "web", "front"))
     assert world.view.get_by_name(PROFILES, "front")[0] == id
-    world.transact(lambda draft: profile_db.remove(draft, "front"))
+    world.transact(lambda draft: profile_db.remove(draft, "default", "front"))
     with pytest.raises(NotFound):
         world.view.get_by_name(PROFILES, "front")
 
@@ -218,12 +218,12 @@ def test_used_and_default_profiles_cannot_be_deleted(world: FakeDatabase) -> Non
     id = world.transact(lambda draft: profile_db.create(draft, Profile(name="web")))
     world.transact(lambda draft: draft.add_reference(PROFILES.reference(id), "container:1"))
     with pytest.raises(Invalid, match="^Profile is currently in use"):
-        world.transact(lambda draft: profile_db.remove(draft, "web"))
+        world.transact(lambda draft: profile_db.remove(draft, "default", "web"))
     world.transact(lambda draft: profile_db.create(draft, Profile(name="default")))
     with pytest.raises(Forbidden, match="cannot be deleted"):
-        world.transact(lambda draft: profile_db.remove(draft, "default"))
+        world.transact(lambda draft: profile_db.remove(draft, "default", "default"))
     with pytest.raises(Forbidden, match="cannot be renamed"):
-        world.transact(lambda draft: profile_db.rename(draft, "default", "x"))
+        world.transact(lambda draft: profile_db.rename(draft, "default", "default", "x"))
 
 
 def test_invalid_profile_config_is_400_on_create_and_500_on_update(world: FakeDatabase) -> None:
@@ -231,7 +231,7 @@ def test_invalid_profile_config_is_400_on_create_and_500_on_update(world: FakeDa
         world.transact(lambda draft: profile_db.create(draft, Profile(name="web", config={"nope": "1"})))
     world.transact(lambda draft: profile_db.create(draft, Profile(name="web")))
     with pytest.raises(NodeError, match="Unknown configuration key: nope") as caught:
-        world.transact(lambda draft: profile_db.replace(draft, "web", "", {"nope": "1"}, {}))
+        world.transact(lambda draft: profile_db.replace(draft, "default", "web", "", {"nope": "1"}, {}))
     assert not isinstance(caught.value, Invalid)
 
 

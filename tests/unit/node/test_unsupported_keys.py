@@ -72,7 +72,7 @@ def test_old_profile_with_unenforceable_key_is_editable_but_blocks_start() -> No
     world.create("user", profiles=["default", "old"])
     world.create("other")
     world.transact(lambda draft: draft.put(PROFILES, id, Profile(name="old", devices=devices)))
-    world.transact(lambda draft: profile_db.replace(draft, "old", "", {"user.note": "x"}, devices))
+    world.transact(lambda draft: profile_db.replace(draft, "default", "old", "", {"user.note": "x"}, devices))
     world.update("user", config={"user.note": "y"})
     with pytest.raises(NodeError, match='cannot enforce "security.mac_filtering" of device "eth1"'):
         unsupported_keys.check_start(expand(world.view, "user"))

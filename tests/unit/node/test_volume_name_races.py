@@ -21,7 +21,7 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.state import Locks
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import KIND, POOLS, PREFIX, VOLUMES, Pool, Volume
+from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
@@ -89,9 +89,9 @@ class SharedPoolCluster:
 
     async def make(self, member: Volumes, name: str) -> str:
         """Create a volume with data and return its ID."""
-        await member.create("p", Volume(name=name, member=0, prefix=PREFIX), "test")
-        self.images[PREFIX + name] = f"data of {name}"
-        return volumes_db.ids_by_member(member._node.store.view(), "id", name)[member._node.member]
+        await member.create("p", Volume(name=name, member=0, prefix="default_"), "test")
+        self.images["default_" + name] = f"data of {name}"
+        return volumes_db.ids_by_member(member._node.store.view(), "id", "default", name)[member._node.member]
 
     async def begin(self, tool: str, work: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
         """Start `work` and pause it at the command `tool`, unless it fails first.

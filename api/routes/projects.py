@@ -1,0 +1,112 @@
+"""The /1.0/projects endpoints (API extension `projects`).
+
+They ignore `?project`, so that a client can switch away from a current project that has been deleted.
+"""
+
+from quart.wrappers import Response
+
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import created, empty, etag_of, operation, sync
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectsPost
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects import db as project_db
+from lxdnode.node.projects.records import Project as Record
+from lxdnode.node.projects.records import get_project, project_names
+from lxdnode.node.store.tables import Tx, View
+
+blueprint = ApiBlueprint("projects", __name__)
+
+
+@blueprint.api_route("GET", "/1.0/projects", response=list[Project], extension="projects", needs_project=False)
+async def list_projects(request: ApiRequest) -> Response:
+    """List the projects sorted by name, as URLs or, with `recursion`, as objects."""
+    view = await request.view()
+    names = project_names(view)
+    return sync([_render(view, get_project(view, name)) if request.recursion else _url(name) for name in names])
+
+
+@blueprint.api_route(
+    "POST", "/1.0/projects", body=ProjectsPost, idempotent=True, extension="projects", needs_project=False
+)
+async def create_project(request: ApiRequest) -> Response:
+    """Create a project. It gets its own images, profiles and volumes unless `features.*` says otherwise."""
+    body = await request.json(ProjectsPost)
+    await request.transact(lambda tx: project_db.create(tx, body.name, body.description, body.config))
+    return created(_url(body.name))
+
+
+@blueprint.api_route("GET", "/1.0/projects/<name>", response=Project, extension="projects", needs_project=False)
+async def show_project(request: ApiRequest) -> Response:
+    """Get a project and its ETag."""
+    view = await request.view()
+    record = get_project(view, request.arguments["name"])
+    return sync(_render(view, record), etag=_etag(record))
+
+
+@blueprint.api_route(
+    "PUT", "/1.0/projects/<name>", body=ProjectPut, idempotent=True, extension="projects", needs_project=False
+)
+async def replace_project(request: ApiRequest) -> Response:
+    """Replace a project's description and config. Omitted fields become empty."""
+    return await _change(request, merges=False)
+
+
+@blueprint.api_route(
+    "PATCH", "/1.0/projects/<name>", body=ProjectPut, idempotent=True, extension="projects", needs_project=False
+)
+async def patch_project(request: ApiRequest) -> Response:
+    """Update a project, merging config by key. Omitted fields are unchanged."""
+    return await _change(request, merges=True)
+
+
+@blueprint.api_route("POST", "/1.0/projects/<name>", body=ProjectPost, extension="projects", needs_project=False)
+async def rename_project(request: ApiRequest) -> Response:
+    """Rename an empty project. The response is an operation that does nothing, because LXD's clients expect one."""
+    body = await request.json(ProjectPost)
+    await request.transact(lambda tx: project_db.rename(tx, request.arguments["name"], body.name))
+
+    async def already_done(_operation: Operation) -> None:
+        pass
+
+    return operation(
+        request.node.operations.create(
+            project=request.project,
+            kind="task",
+            description="Renaming project",
+            run=already_done,
+            requestor=request.caller.author,
+        )
+    )
+
+
+@blueprint.api_route("DELETE", "/1.0/projects/<name>", idempotent=True, extension="projects", needs_project=False)
+async def delete_project(request: ApiRequest) -> Response:
+    """Delete an empty project."""
+    await request.transact(lambda tx: project_db.remove(tx, request.arguments["name"]))
+    return empty()
+
+
+async def _change(request: ApiRequest, *, merges: bool) -> Response:
+    name, body = request.arguments["name"], await request.json(ProjectPut)
+
+    def change(tx: Tx) -> None:
+        old = get_project(tx, name)
+        request.check_etag(_etag(old))
+        description = old.description if merges and body.description is None else body.description or ""
+        project_db.replace(tx, name, description, (old.config if merges else {}) | (body.config or {}))
+
+    await request.transact(change)
+    return empty()
+
+
+def _url(name: str) -> str:
+    return f"/1.0/projects/{name}"
+
+
+def _etag(record: Record) -> str:
+    return etag_of([record.description, record.config])
+
+
+def _render(view: View, record: Record) -> Project:
+    return Project(record.name, record.description, record.config, project_db.used_by(view, record.name))

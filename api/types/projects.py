@@ -1,0 +1,33 @@
+"""Request and response types of /1.0/projects."""
+
+import msgspec
+
+
+class ProjectsPost(msgspec.Struct):
+    """Request to create a project."""
+
+    name: str = ""
+    description: str = ""
+    config: dict[str, str] = {}
+
+
+class ProjectPut(msgspec.Struct):
+    """Request to update a project. PATCH merges config by key and keeps omitted fields."""
+
+    description: str | None = None
+    config: dict[str, str] | None = None
+
+
+class ProjectPost(msgspec.Struct):
+    """Request to rename a project."""
+
+    name: str = ""
+
+
+class Project(msgspec.Struct):
+    """A project. `used_by` lists the URLs of its containers, profiles, images and custom volumes."""
+
+    name: str
+    description: str
+    config: dict[str, str]
+    used_by: list[str]

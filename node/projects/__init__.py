@@ -1,0 +1,1 @@
+"""Projects: separate namespaces for containers, profiles, images and volumes, with limits and restrictions."""

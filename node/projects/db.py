@@ -1,0 +1,190 @@
+"""Validation, queries and transaction functions for project records."""
+
+import re
+import uuid
+from collections.abc import Mapping
+from urllib.parse import quote
+
+import msgspec
+
+from lxdnode.drivers.config import InvalidKey, without_empty
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
+from lxdnode.node.images.records import IMAGES, image_group
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
+from lxdnode.node.projects.records import (
+    KIND,
+    NETWORKS_FEATURE,
+    PROFILES_FEATURE,
+    PROJECTS,
+    SCHEMA_VERSION,
+    Project,
+    find_project,
+    get_project,
+    profile_url,
+    project_id,
+    with_project,
+)
+from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
+
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,39}")
+"""A project's name becomes part of the DNS name, the volume name and the AppArmor profile of each container."""
+
+
+def check_name(name: str) -> None:
+    """Raise Invalid if a name cannot be used for a project."""
+    if not name:
+        raise Invalid('No name provided: set "name" in the request body')
+    if not _NAME.fullmatch(name):
+        raise Invalid(
+            f"Invalid project name {name!r}: use at most 40 letters, digits and hyphens, and do not start with a hyphen"
+        )
+
+
+def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> None:
+    """Create a project, with its own default profile if it has `features.profiles`.
+
+    Raises:
+        Invalid: The name or configuration is invalid, or some members do not support projects.
+        AlreadyExists: The name is in use.
+    """
+    check_name(name)
+    project = Project(
+        name=name, description=description, config=dict.fromkeys(FEATURES, "true") | without_empty(config)
+    )
+    _check_config(project)
+    require_schema_version(tx, SCHEMA_VERSION, "Projects")
+    id = str(uuid.uuid4())
+    _register_name(tx, name, id)
+    tx.put(PROJECTS, id, project)
+    if project.has(PROFILES_FEATURE):
+        _add_default_profile(tx, _new_default_profile(name))
+
+
+def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> None:
+    """Replace a project's description and configuration.
+
+    Raises:
+        Invalid: The configuration is invalid, or it changes a feature of a project that is not empty.
+    """
+    old = get_project(tx, name)
+    new = msgspec.structs.replace(old, description=description, config=without_empty(config))
+    if name == DEFAULT_PROJECT:  # Clients that replace the whole configuration omit these keys.
+        features = {key: value for key, value in old.config.items() if key.startswith("features.")}
+        new = msgspec.structs.replace(new, config=features | new.config)
+    _check_config(new)
+    if new == old:
+        return
+    require_schema_version(tx, SCHEMA_VERSION, "Projects")
+    if changed := [key for key in (*FEATURES, NETWORKS_FEATURE) if old.has(key) != new.has(key)]:
+        if name == DEFAULT_PROJECT:
+            raise Invalid(f'"{changed[0]}" cannot be disabled for the default project')
+        _check_empty(tx, name, f'Cannot change "{changed[0]}" of project "{name}"')
+    tx.put(PROJECTS, _id(tx, name), new)
+    if PROFILES_FEATURE in changed:
+        if new.has(PROFILES_FEATURE):
+            _add_default_profile(tx, _new_default_profile(name))
+        else:
+            _remove_default_profile(tx, name)
+    if name == DEFAULT_PROJECT:  # Its first record would otherwise look like a creation.
+        tx.event("project-updated", lifecycle_events.url("projects", name))
+
+
+def rename(tx: Tx, name: str, new: str) -> None:
+    """Rename an empty project. It keeps its default profile."""
+    if name == DEFAULT_PROJECT:
+        raise Forbidden("The 'default' project cannot be renamed")
+    check_name(new)
+    project, id = get_project(tx, name), _id(tx, name)
+    _register_name(tx, new, id)
+    _check_empty(tx, name, f'Cannot rename project "{name}"')
+    tx.release_name(KIND, name)
+    tx.put(PROJECTS, id, msgspec.structs.replace(project, name=new))
+    if profile := _remove_default_profile(tx, name):
+        is_unedited = profile.description == _new_default_profile(name).description
+        description = _new_default_profile(new).description if is_unedited else profile.description
+        _add_default_profile(tx, msgspec.structs.replace(profile, project=new, description=description))
+
+
+def remove(tx: Tx, name: str) -> None:
+    """Delete an empty project and its default profile."""
+    if name == DEFAULT_PROJECT:
+        raise Forbidden("The 'default' project cannot be deleted")
+    id = _id(tx, name)
+    _check_empty(tx, name, f'Cannot delete project "{name}"')
+    _remove_default_profile(tx, name)
+    tx.release_name(KIND, name)
+    tx.delete(PROJECTS, id)
+
+
+def used_by(view: View, name: str) -> list[str]:
+    """Return the URLs of a project's containers, profiles, images and custom volumes, including unfinished ones."""
+    paths = [f"/1.0/instances/{container}" for container in _names(view, CONTAINERS.kind, name)]
+    paths += [f"/1.0/profiles/{quote(profile, safe='')}" for profile in _names(view, PROFILES.kind, name)]
+    paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]
+    paths += sorted(
+        {
+            f"/1.0/storage-pools/{quote(pool.name, safe='')}/volumes/custom/{quote(volume.name, safe='')}"
+            for pool_id, pool in view.all(POOLS)
+            for _id, volume in view.all(VOLUMES, pool_id)
+            if (volume.kind, volume.project) == ("custom", name)
+        }
+    )
+    return [with_project(path, name) for path in paths]
+
+
+def _names(view: View, kind: str, project: str) -> list[str]:
+    return sorted(view.raw_records(NAMES.name, names_group(kind, project)))
+
+
+def _check_empty(tx: Tx, name: str, refusal: str) -> None:
+    """Raise Invalid, starting with `refusal`, if a project contains more than its default profile."""
+    if left := [url for url in used_by(tx, name) if url != profile_url(name, DEFAULT_PROFILE)]:
+        shown = ", ".join(url.partition("?")[0].removeprefix("/1.0/") for url in left[:5])
+        more = f" and {len(left) - 5} more" if len(left) > 5 else ""
+        raise Invalid(f"{refusal}: it is not empty. First delete or move {shown}{more}")
+
+
+def _check_config(project: Project) -> None:
+    try:
+        PROJECT_KEYS.validate(project.config)
+    except InvalidKey as error:
+        raise Invalid(str(error)) from None
+    if project.has(NETWORKS_FEATURE) and project.name != DEFAULT_PROJECT:
+        raise Invalid(f'"{NETWORKS_FEATURE}" is not supported: all projects use the networks of the default project')
+
+
+def _id(view: View, name: str) -> str:
+    get_project(view, name)
+    return str(project_id(view, name))
+
+
+def _register_name(tx: Tx, name: str, id: str) -> None:
+    if find_project(tx, name) is not None:
+        raise AlreadyExists(f"Project '{name}' already exists")
+    tx.register_name(KIND, name, id)
+
+
+def _new_default_profile(project: str) -> Profile:
+    return Profile(name=DEFAULT_PROFILE, project=project, description=f"Default LXD profile for project {project}")
+
+
+def _add_default_profile(tx: Tx, profile: Profile) -> None:
+    id = str(uuid.uuid4())
+    tx.register_name(PROFILES.kind, profile.name, id, project=profile.project)
+    tx.put(PROFILES, id, profile)
+
+
+def _remove_default_profile(tx: Tx, project: str) -> Profile | None:
+    """Delete an empty project's default profile and return it, or return None if the project has no profiles."""
+    if tx.find(PROFILES.kind, DEFAULT_PROFILE, project) is None:
+        return None
+    id, profile = tx.get_by_name(PROFILES, DEFAULT_PROFILE, project)
+    tx.release_name(PROFILES.kind, DEFAULT_PROFILE, project)
+    tx.delete(PROFILES, id)
+    return profile
