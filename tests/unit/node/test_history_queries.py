@@ -119,7 +119,7 @@ def test_secret_and_large_values_are_hidden(told: FakeHistory) -> None:
     secret, large = told.ask(since="21").entries
     assert (secret.changes[0].before, secret.changes[0].after) == (None, HIDDEN)
     assert (
-        large.changes[0].after == f"({MAX_SHOWN_BYTES + 40} bytes)" and large.changes[0].before["description"] == "18"
+        large.changes[0].after == f"({MAX_SHOWN_BYTES + 56} bytes)" and large.changes[0].before["description"] == "18"
     )
 
 

@@ -307,15 +307,15 @@ def test_common_schema_version_follows_latest_member_starts(clustered: FakeDatab
         clustered.transact(lambda draft: member_db.record_start(draft, 1, OWN, "0.2.0"))
         assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION + 1
         clustered.transact(lambda draft: member_db.accept(draft, joiner()))
-        assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION, (
+        assert schema_version.common_schema_version(clustered.view) == joiner().level, (
             "a joining member must be counted"
         )
         clustered.transact(lambda draft: member_db.record_start(draft, 2, OWN, "0.2.0"))
     assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION + 1
     clustered.transact(_start_of_a_program_that_reports_no_level)
-    assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION
+    assert schema_version.common_schema_version(clustered.view) == 1
     clustered.transact(schema_version.raise_schema_version)
-    assert clustered.state.level == SCHEMA_VERSION
+    assert clustered.state.level == 1
 
 
 def _start_of_a_program_that_reports_no_level(draft: Tx) -> None:
@@ -334,7 +334,8 @@ def test_joiner_with_old_schema_version_is_rejected(clustered: FakeDatabase) -> 
     clustered.transact(lambda draft: member_db.remove(draft, clustered.view.get(MEMBERS, "2") or joiner()))
     clustered.transact(schema_version.raise_schema_version)
     assert clustered.state.level == SCHEMA_VERSION + 1
-    with pytest.raises(Invalid, match="^schema version mismatch: cluster has 2, .* server 1: install lxd-node 0.2.0"):
+    message = f"^schema version mismatch: cluster has {SCHEMA_VERSION + 1}, .* server 1: install lxd-node 0.2.0"
+    with pytest.raises(Invalid, match=message):
         clustered.transact(lambda draft: member_db.accept(draft, joiner()))
 
 

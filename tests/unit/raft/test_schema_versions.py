@@ -51,9 +51,7 @@ def test_version_is_raised_in_separate_entry(monkeypatch: pytest.MonkeyPatch) ->
     for _ in range(2):
         standalone.acknowledge_all()
     levels = [required_schema_version(command) for command, *_ in standalone.driver.journal.entries(last, last + 1)]
-    assert levels == [SCHEMA_VERSION, SCHEMA_VERSION + 1], (
-        "the version must be raised after earlier entries are applied"
-    )
+    assert levels == [State().level, SCHEMA_VERSION + 1], "the version must be raised after earlier entries are applied"
 
 
 def test_conflicting_version_raise_halts_no_member(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,7 +64,7 @@ def test_conflicting_version_raise_halts_no_member(monkeypatch: pytest.MonkeyPat
     standalone.acknowledge_all()
     standalone.acknowledge_all()
     assert isinstance(standalone.results[0], Conflict)
-    assert (standalone.driver.halt.needs_level, standalone.driver.state.level) == (None, SCHEMA_VERSION)
+    assert (standalone.driver.halt.needs_level, standalone.driver.state.level) == (None, State().level)
 
 
 def test_leader_rejects_unknown_version() -> None:
