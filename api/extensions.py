@@ -202,6 +202,10 @@ ADDITIONAL = (
     Extension("event_project", "full"),
     Extension("storage_volumes_all_projects", "full"),
     Extension("images_target_project", "full"),
+    Extension("certificate_token", "full"),
+    Extension("remote_token_expiry", "full"),
+    Extension("trust_ca_certificates", "full"),
+    Extension("server_trusted_proxy", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

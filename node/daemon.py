@@ -133,7 +133,9 @@ class _Daemon:
                 own = keypair.load_or_generate(self._directory, "server")
                 sessions = RaftSupervisor(self._directory, nursery, lambda number: self._dial(number))
                 node = self._node(await self._open(sessions, own), own, nursery)
-                network = TlsListener(node.server_keypair, node.client_keypair, node.ca_certificate)
+                network = TlsListener(
+                    node.server_keypair, node.client_keypair, node.ca_certificate, node.revoked_serials
+                )
                 parts = self._build_services(node, sessions, network)
                 server = Server(create_app(parts), http11.serve)
                 sessions.tasks = (

@@ -20,6 +20,7 @@ from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tls.crl import read_revoked_serials
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft.node import RaftNode
 
@@ -130,13 +131,18 @@ class Node:
     @cached_property
     def trust(self) -> Authenticator:
         """The authenticator for API clients."""
-        return Authenticator(self.store, self.settings, self.logins)
+        return Authenticator(self.store, self.settings, self.logins, has_ca=self.ca_certificate is not None)
 
     @cached_property
     def ca_certificate(self) -> str | None:
         """The PEM CA certificate for PKI mode, or None. It is read once at startup."""
         paths = (self.directory / name for name in ("server.ca", "cluster.ca"))
         return next((path.read_text() for path in paths if path.exists()), None)
+
+    @cached_property
+    def revoked_serials(self) -> frozenset[int]:
+        """Serial numbers of the certificates that the CA has revoked in `ca.crl`. It is read once at startup."""
+        return read_revoked_serials(self.directory / "ca.crl", self.ca_certificate)
 
     @cached_property
     def logins(self) -> CandidLogins:

@@ -1,18 +1,24 @@
 """The /1.0/operations endpoints. Any member serves them for the whole cluster."""
 
+import math
 import re
+import time
 from typing import Any
 
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.certificates import tokens
+from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
 from lxdnode.node.members.db import find_member
-from lxdnode.node.operations.operations import RUNNING, SUCCESS, lost_operation, parse_id
+from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, lost_operation, parse_id
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 blueprint = ApiBlueprint("operations", __name__)
 
@@ -30,6 +36,10 @@ async def list_operations(request: ApiRequest) -> Response:
     rendered = [operation.render() | {"project": operation.project} for operation in request.node.operations.all()]
     if request.caller.member is None:
         rendered += await request.services.feeds.operations()
+        rendered += [
+            TokenOperation(*item).render() | {"project": DEFAULT_PROJECT}
+            for item in tokens.list_valid(await request.view()).items()
+        ]
         rendered = [item for item in rendered if item.pop("project") == request.project or request.all_projects]
     by_status: dict[str, list[Any]] = {}
     for operation in rendered:
@@ -41,12 +51,17 @@ async def list_operations(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/operations/<id>", needs_project=False)
 async def show_operation(request: ApiRequest) -> Response:
     """Get an operation. A finished operation remains available until its result is evicted."""
+    if token := await _trust_token(request):
+        return sync(token.render())
     return _foreign_operation_response(request) or sync(request.node.operations.get(request.arguments["id"]).render())
 
 
 @blueprint.api_route("DELETE", "/1.0/operations/<id>", long_running=True, needs_project=False)
 async def cancel_operation(request: ApiRequest) -> Response:
     """Cancel a running operation, or revoke a token."""
+    if token := await _trust_token(request):
+        await request.transact(lambda tx: tokens.revoke(tx, token.id))
+        return empty()
     if elsewhere := _foreign_operation_response(request):
         return elsewhere
     operation = request.node.operations.get(request.arguments["id"])
@@ -71,6 +86,8 @@ def _has_secret(request: ApiRequest) -> bool:
 @blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret, needs_project=False)
 async def wait_for_operation(request: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
+    if token := await _trust_token(request):
+        return sync((await _wait_for_token(request, token)).render())
     if elsewhere := _foreign_operation_response(request):
         return elsewhere
     operation = request.node.operations.get(request.arguments["id"])
@@ -98,6 +115,24 @@ async def connect_operation(request: ApiRequest) -> None:
         request.socket.require_trust(operation.caller)
     await request.socket.accept(whole=name == CONTROL)
     await operation.sockets.attach(secret, request.socket)
+
+
+async def _trust_token(request: ApiRequest) -> TokenOperation | None:
+    """Return the trust token whose ID is in the request's path, or None if that is no valid token's ID."""
+    id = request.arguments["id"]
+    token = None if parse_id(id) else tokens.list_valid(await request.view()).get(id)
+    return TokenOperation(id, token) if token else None
+
+
+async def _wait_for_token(request: ApiRequest, operation: TokenOperation) -> TokenOperation:
+    """Wait until a trust token is used, revoked or expired, which LXD reports as cancelled, or until the timeout."""
+    node, expires_at = request.node, operation.token.expires_at
+    timeout = _timeout(request.query.get("timeout", ""))
+    with trio.move_on_after(math.inf if timeout is None else timeout):
+        with trio.move_on_after(max(expires_at - time.time(), 0) if expires_at else math.inf):
+            await node.log.wait_until(lambda: operation.id not in tokens.list_valid(node.store.view()))
+        return TokenOperation(operation.id, operation.token, CANCELLED)
+    return operation
 
 
 def _foreign_operation_response(request: ApiRequest) -> Response | None:

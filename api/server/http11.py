@@ -85,7 +85,7 @@ class Protocol:
                 return
             if not isinstance(event, h11.Request):
                 return
-            self._client.begin_request()
+            self._client.begin_request(event.method)
             await self._run_request(event)
 
     async def _take_turn(self) -> None:
@@ -103,6 +103,9 @@ class Protocol:
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         if self._app.node.logins.applies_to(headers):
             await self._app.node.logins.prepare()
+        if self._client.client is None and self._client.peer.kind == "tls":
+            caller = self._app.node.trust.authenticate(self._client.peer, headers)
+            self._client.client = caller if caller and caller.member is None else None
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
             await self._create_websocket(request, scope)
             return

@@ -14,9 +14,10 @@ import trio
 
 from lxdnode.api.app import App
 from lxdnode.node.auth.identity import Caller, Peer
-from lxdnode.node.certificates.records import CERTIFICATES
+from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.settings.keys import TRUSTED_PROXY, plain_address, trusted_proxies
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.raft.node import RaftNode
 
@@ -60,6 +61,8 @@ class Connection:
         self.closing = False
         self.callers: list[Caller] = []
         """Callers who must stay trusted for this websocket to stay open: its client and its operation's requestor."""
+        self.client: Caller | None = None
+        """The trusted client, other than a member, that has sent requests on this connection."""
         self.is_websocket = False
         """Whether the connection was upgraded to a websocket, which does not end by itself."""
         self.is_untrusted = False
@@ -72,6 +75,7 @@ class Connection:
         self._reading = trio.CancelScope()
         self._sending = trio.Lock()
         self._is_distrusted = False
+        self._is_mutating = self._is_last_request = False
 
     def require_trust(self, caller: Caller) -> None:
         """Keep this websocket open only for as long as `caller` is trusted."""
@@ -89,16 +93,18 @@ class Connection:
                 return b""
         return b""
 
-    def begin_request(self) -> None:
+    def begin_request(self, method: bytes) -> None:
         """Mark the connection as busy and disable its idle timeout."""
         self.idle = False
+        self._is_mutating = method != b"GET"
         self._deadline = math.inf
 
     def end_request(self) -> None:
         """Mark the connection as idle and restart its idle timeout, or close it if the server is shutting down."""
         self.idle = True
+        self._is_mutating = False
         self._deadline = trio.current_time() + KEEP_ALIVE
-        if self._shutting_down.is_set():
+        if self._shutting_down.is_set() or self._is_last_request:
             self.end()
 
     async def write(self, data: bytes) -> None:
@@ -126,8 +132,12 @@ class Connection:
     def distrust(self) -> None:
         """Close the connection of a client that is no longer trusted, and fail all further writes.
 
-        Closing alone takes effect at the next read, which a client could delay forever by not reading its pongs.
+        Closing alone takes effect at the next read, which a client could delay forever by not reading its pongs. A
+        request for a change still gets its response, because it may be the one that revoked the client.
         """
+        if self._is_mutating:
+            self._is_last_request = True
+            return
         self._is_distrusted = True
         self.end()
 
@@ -171,6 +181,11 @@ class Server:
         """Return whether a connection's peer is currently trusted."""
         return self._app.node.trust.authenticate(peer, {}) is not None
 
+    def is_trusted_proxy(self, host: str) -> bool:
+        """Return whether an IP address is listed in `core.https_trusted_proxy`."""
+        proxies = self._app.node.settings.get(TRUSTED_PROXY)
+        return bool(proxies) and plain_address(host) in trusted_proxies(proxies)
+
     async def serve(self, stream: trio.abc.Stream, peer: Peer, on_trusted: Callable[[], None] = lambda: None) -> None:
         """Serve the requests of one client connection until it closes.
 
@@ -196,16 +211,16 @@ class Server:
             self._catch_up_deadline = -math.inf
 
     async def close_revoked(self, log: RaftNode) -> None:
-        """Run a task that closes the websockets and cancels the tokens of clients that lose their trust.
+        """Run a task that closes the connections and cancels the tokens of clients that lose their trust.
 
-        Unlike requests, websockets and tokens are authenticated only once. The events websocket would keep revealing
+        Downloads, websockets and tokens are authenticated only once. The events websocket would keep revealing
         the secrets of other users' exec sessions. Runs until cancelled.
         """
         is_still_trusted = self._app.node.trust.is_still_trusted
-        async with log.watch(CERTIFICATES.name, MEMBERS.name, SETTINGS.name) as changes:
+        async with log.watch(CERTIFICATES.name, METRICS_CERTIFICATES.name, MEMBERS.name, SETTINGS.name) as changes:
             while True:
                 for connection in list(self._connections):
-                    if not all(map(is_still_trusted, connection.callers)):
+                    if not all(map(is_still_trusted, filter(None, [connection.client, *connection.callers]))):
                         connection.distrust()
                 for token in self._app.node.operations.tokens():
                     if token.caller and not is_still_trusted(token.caller):

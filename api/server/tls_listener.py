@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from OpenSSL import SSL
 
 from lxdnode.api.auth import UntrustedConnections, address_prefix
+from lxdnode.api.server import proxy_protocol
 from lxdnode.api.server.listener import BACKLOG, Server, accept
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.errors import Invalid, NodeError
@@ -94,8 +95,10 @@ class _HandshakeQueue:
 class TlsListener:
     """Accepts TLS connections on any number of addresses. Start `run` before calling `listen`."""
 
-    def __init__(self, pair: KeyPair, own: KeyPair, authority: str | None = None) -> None:
-        """Create the listener. `authority` is the PEM CA certificate in PKI mode."""
+    def __init__(
+        self, pair: KeyPair, own: KeyPair, authority: str | None = None, revoked_serials: Collection[int] = ()
+    ) -> None:
+        """Create the listener. In PKI mode, `authority` is the PEM CA certificate, and `revoked_serials` its CRL."""
         self._server: Server
         self._on_raft: OnRaft
         self._threads = trio.CapacityLimiter(THREADS)
@@ -104,6 +107,7 @@ class TlsListener:
         self._accepting: dict[str, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
         self._authority = authority
+        self._revoked_serials = revoked_serials
         self.set_certificates(pair, own)
 
     def set_certificates(self, pair: KeyPair, own: KeyPair) -> None:
@@ -181,6 +185,10 @@ class TlsListener:
         try:
             host, port = accepted.getpeername()[:2]
             enable_tcp_keepalive(accepted)
+            if self._server.is_trusted_proxy(host):
+                if (client := await self._client_behind_proxy(accepted, host, port)) is None:
+                    return
+                host, port = client
             queue = self._queues.setdefault(address_prefix(host), _HandshakeQueue(self._threads))
             with self._waiting.track(host) as waiting:
                 await queue.enter()
@@ -190,6 +198,17 @@ class TlsListener:
             logger.debug("client disconnected before it was served", error=str(error))
         finally:
             await trio.aclose_forcefully(stream)
+
+    async def _client_behind_proxy(
+        self, accepted: trio.socket.SocketType, host: str, port: int
+    ) -> tuple[str, int] | None:
+        """Return the client address of a connection from a trusted proxy, or None if it must be closed."""
+        with self._waiting.track(host), trio.move_on_after(HANDSHAKE_TIMEOUT):
+            try:
+                return await proxy_protocol.read_client_address(accepted) or (host, port)
+            except ValueError as error:
+                logger.info("closed a connection from a trusted proxy", address=host, error=str(error))
+        return None
 
     async def _handshake_and_serve(
         self, stream: TLSStream, queue: _HandshakeQueue, host: str, port: int, metrics_only: bool
@@ -219,7 +238,10 @@ class TlsListener:
         return True
 
     def _peer(self, certificate: bytes, address: str, metrics_only: bool) -> Peer:
-        signed = self._authority is None or (bool(certificate) and is_signed(certificate, self._authority))
+        signed = self._authority is None or (
+            is_signed(certificate, self._authority)
+            and x509.load_der_x509_certificate(certificate).serial_number not in self._revoked_serials
+        )
         fingerprint = fingerprint_of(certificate) if certificate else ""
         return Peer(
             kind="tls",

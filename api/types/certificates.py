@@ -4,12 +4,21 @@ import msgspec
 
 
 class CertificatesPost(msgspec.Struct):
-    """Request to trust a certificate, given as base64 DER. If it is omitted, the TLS client certificate is added."""
+    """Request to trust a certificate, given as base64 DER. If it is omitted, the TLS client certificate is added.
+
+    Attributes:
+        password: The trust password or a trust token.
+        trust_token: A trust token, as Incus and newer LXD clients send it.
+        token: Issue a trust token for a client called `name`, instead of adding a certificate.
+    """
 
     type: str = ""
     name: str = ""
     certificate: str = ""
     password: str = ""
+    trust_token: str = ""
+    token: bool = False
+    restricted: bool = False
 
 
 class CertificatePut(msgspec.Struct):
@@ -17,6 +26,7 @@ class CertificatePut(msgspec.Struct):
 
     name: str | None = None
     type: str | None = None
+    restricted: bool = False
 
 
 class Certificate(msgspec.Struct):

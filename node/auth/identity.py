@@ -26,7 +26,7 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     certificate: bytes = b""
     fingerprint: str = ""
     signed: bool = True
-    """False in PKI mode if the CA did not sign the certificate. Such a client is never trusted by its certificate."""
+    """False in PKI mode if the CA did not sign the certificate or has revoked it. It is then never trusted."""
     metrics_only: bool = False
     """Whether the client connected to `core.metrics_address`, where it is never trusted."""
     uid: int = -1
@@ -40,7 +40,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     A request forwarded by a member keeps the original client's requestor and gains no privileges.
 
     Attributes:
-        author: Requestor for the history: `unix:UID`, `certificate:FINGERPRINT`, `login:USER` or `member:NUMBER`.
+        author: Requestor for the history: `unix:UID`, `certificate:FINGERPRINT`, `login:USER`, `member:NUMBER`, or
+            `ca:FINGERPRINT` for a certificate that is trusted only because the CA signed it.
         member: ID of the cluster member that opened the connection, or None for a client.
     """
 
@@ -70,7 +71,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-_PROTOCOLS = {"unix": "unix", "certificate": "tls", "login": "candid"}
+_PROTOCOLS = {"unix": "unix", "certificate": "tls", "ca": "tls", "login": "candid"}
 """LXD's name of the authentication protocol, by the prefix of `Caller.author`."""
 
 

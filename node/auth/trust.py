@@ -12,15 +12,15 @@ import msgspec
 import trio
 from cryptography import x509
 
-from lxdnode.drivers.config import InvalidKey
+from lxdnode.drivers.config import InvalidKey, is_true
 from lxdnode.node.auth.identity import Caller, Peer
-from lxdnode.node.certificates.records import CERTIFICATES, TABLES
+from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.settings import candid as rules
-from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS
+from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS, TRUST_CA
 from lxdnode.node.settings.settings import Settings, value_of
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
@@ -131,7 +131,9 @@ class CandidLogins:
 class Authenticator:
     """Authenticates connections against the local database, without waiting for a read barrier."""
 
-    def __init__(self, store: Store, settings: Settings, logins: CandidLogins) -> None:
+    def __init__(self, store: Store, settings: Settings, logins: CandidLogins, *, has_ca: bool) -> None:
+        """`has_ca` says whether the server is in PKI mode, without which `Peer.signed` is always true."""
+        self._has_ca = has_ca
         self._store = store
         self._settings = settings
         self._logins = logins
@@ -156,9 +158,17 @@ class Authenticator:
         if self._logins.applies_to(headers):
             user, login = self._logins.user(headers), self._logins.revision
             return Caller(peer=peer, trusted=True, author=f"login:{user}", login=login, origin=origin) if user else None
-        if not peer.fingerprint or not self.is_client(peer):
-            return None
-        return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}", origin=origin)
+        if self.is_client(peer):
+            return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}", origin=origin)
+        if self._is_trusted_by_ca(peer):
+            return Caller(peer=peer, trusted=True, author=f"ca:{peer.fingerprint}", origin=origin)
+        return None
+
+    def _is_trusted_by_ca(self, peer: Peer) -> bool:
+        """Return whether `core.trust_ca_certificates` admits a peer. Removed members have a CA's certificate too."""
+        if not self._has_ca or not _ca_grants_access(self._store.view(), peer.fingerprint):
+            return False
+        return is_valid(peer) and not self.former_member_of(peer.fingerprint)
 
     def may_read_metrics(self, peer: Peer, headers: Mapping[str, str]) -> bool:
         """Return whether a client that is otherwise untrusted may read the metrics."""
@@ -177,7 +187,7 @@ class Authenticator:
             return False
         if caller.author.startswith("member:"):
             return self.member_of(caller.peer.fingerprint) != 0
-        return not _is_revoked(caller, self._store.view())
+        return not _is_caller_revoked(caller, self._store.view())
 
     def may_proceed(self, caller: Caller) -> bool:
         """Return whether a caller is still trusted after waiting for a concurrency slot or for the request body.
@@ -196,8 +206,8 @@ class Authenticator:
             return False
         if self._store.view().get(MEMBERS, str(caller.member)) is None:
             return True
-        is_revoked = self.is_key_revoked(caller.member, caller.peer.fingerprint)
-        return is_revoked or is_removed(self._store.log.state, caller.member)
+        has_old_key = self.is_key_revoked(caller.member, caller.peer.fingerprint)
+        return has_old_key or is_removed(self._store.log.state, caller.member)
 
     def is_key_revoked(self, number: int, fingerprint: str) -> bool:
         """Return whether a key fingerprint is no longer listed in the given member's record."""
@@ -267,7 +277,7 @@ def check_still_trusted(caller: Caller, view: View) -> None:
     Raises:
         Forbidden: The client's trust has been revoked.
     """
-    if caller.member is None and _is_revoked(caller, view):
+    if caller.member is None and _is_caller_revoked(caller, view):
         raise Forbidden
 
 
@@ -275,13 +285,23 @@ def _is_origin_allowed(origin: str | None, view: View) -> bool:
     return origin is None or value_of(view, 0, ORIGIN) in ("*", origin)
 
 
-def _is_revoked(caller: Caller, view: View) -> bool:
-    if not _is_origin_allowed(caller.origin, view):
-        return True
-    kind, _, name = caller.author.partition(":")
+def _ca_grants_access(view: View, fingerprint: str) -> bool:
+    """Return whether the CA's signature alone gives a certificate full access. A narrower trust store entry wins."""
+    return is_true(value_of(view, 0, TRUST_CA)) and view.get(METRICS_CERTIFICATES, fingerprint) is None
+
+
+def _is_caller_revoked(caller: Caller, view: View) -> bool:
+    return not _is_origin_allowed(caller.origin, view) or is_revoked(view, caller.author, caller.login)
+
+
+def is_revoked(view: View, author: str, login: int) -> bool:
+    """Return whether the client that had this `Caller.author` and `Caller.login` has lost its trust."""
+    kind, _, name = author.partition(":")
     if kind == "certificate":
         return view.get(CERTIFICATES, name) is None
-    return kind == "login" and caller.login != rules.secret(view)[1]
+    if kind == "ca":
+        return not _ca_grants_access(view, name)
+    return kind == "login" and login != rules.secret(view)[1]
 
 
 def _macaroons() -> ModuleType:

@@ -16,3 +16,28 @@ METRICS_CERTIFICATES = Table("metrics_certificates", Certificate)
 """Certificates that may only read metrics. Older versions give full access to everything in `CERTIFICATES`."""
 TABLES = {"client": CERTIFICATES, "metrics": METRICS_CERTIFICATES}
 """The tables of the trust store, by certificate type."""
+
+
+class Token(Record, frozen=True):
+    """A single-use trust token, stored at `(certificate_tokens, "", OPERATION_ID)`.
+
+    Attributes:
+        name: Name that the client's certificate gets.
+        addresses: host:port addresses at which the client tries to reach the cluster.
+        fingerprint: Fingerprint of the certificate that the client must be shown there.
+        expires_at: Unix time of the expiry, or 0 for never.
+        issuer: `Caller.author` of the client that requested the token, which is valid only while it is trusted.
+        issuer_login: `Caller.login` of that client.
+    """
+
+    name: str
+    secret: str
+    addresses: list[str]
+    fingerprint: str
+    created_at: float
+    expires_at: float
+    issuer: str
+    issuer_login: int
+
+
+TOKENS = Table("certificate_tokens", Token)

@@ -29,7 +29,8 @@ def history_options(command: F) -> F:
             "--object", metavar="URL|KEY", help="Show changes to one object: /1.0/instances/web, or TABLE/GROUP/NAME."
         ),
         click.option(
-            "--author", help="Filter by requestor: unix:UID, certificate:FINGERPRINT, login:USER or member:NUMBER."
+            "--author",
+            help="Filter by requestor: unix:UID, certificate:FINGERPRINT, ca:FINGERPRINT, login:USER or member:NUMBER.",
         ),
         click.option(
             "--limit",

@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
+from lxdnode.node.certificates.records import TOKENS
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
@@ -22,7 +23,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, SERVING, Member
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.settings import candid
-from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, PASSWORD
+from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, PASSWORD, TRUST_CA
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.records import POOLS, VOLUMES
@@ -292,6 +293,8 @@ class Recovery:
             member_db.set_cluster_keypair(
                 tx, node.server_keypair
             )  # A server that has since been removed still has the old key.
+        for id, _token in list(tx.all(TOKENS)):  # They may have been used or revoked since the backup.
+            tx.delete(TOKENS, id)
         if member_db.find_member(present, node.member):
             _keep_common_trust(tx, present)
 
@@ -305,8 +308,9 @@ def _keep_common_trust(tx: Tx, present: View) -> None:
         for fingerprint, _certificate in list(tx.all(table)):
             if present.get(table, fingerprint) is None:
                 tx.delete(table, fingerprint)
-    if present.get(SETTINGS, METRICS_AUTHENTICATION, CLUSTER_EXTRA) is None:
-        tx.delete(SETTINGS, METRICS_AUTHENTICATION, CLUSTER_EXTRA)
+    for key in (METRICS_AUTHENTICATION, TRUST_CA):
+        if present.get(SETTINGS, key, CLUSTER_EXTRA) is None:
+            tx.delete(SETTINGS, key, CLUSTER_EXTRA)
     for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS):
         if any(tx.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
             for key in keys:

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.node.certificates.records import TOKENS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.projects.records import project_of_url, with_project
@@ -302,10 +303,12 @@ def _display_value(write: Any, value: bytes | None) -> Any:
 
 
 def decode_redacted(table: str, name: str, value: bytes) -> Any:
-    """Decode a stored record, redacting secret settings and the cluster's private key."""
+    """Decode a stored record, redacting secret settings, trust tokens and the cluster's private key."""
     if table == SETTINGS.name and name in SECRETS:
         return HIDDEN
     decoded = msgspec.msgpack.decode(value)
     if isinstance(decoded, dict) and decoded.get("private_key"):
         decoded["private_key"] = HIDDEN
+    if table == TOKENS.name:
+        decoded["secret"] = HIDDEN
     return decoded

@@ -413,6 +413,13 @@ def operation_id(member: int, incarnation: int) -> str:
     return str(uuid.UUID(int=(high << 64) | (2 << 62) | low))
 
 
+def ownerless_id() -> str:
+    """Generate the ID of an operation that is stored in the database. `parse_id` finds no member in it."""
+    while parse_id(id := str(uuid.uuid4())):
+        pass
+    return id
+
+
 def parse_id(id: str) -> tuple[int, int] | None:
     """Return the (member ID, incarnation) encoded in an operation ID, or None if it is not such an ID."""
     try:

@@ -16,6 +16,7 @@ from lxdnode.node.settings.keys import (
     CLUSTER_ADDRESS,
     DEBUG_ADDRESS,
     PASSWORD,
+    TRUST_CA,
     default_to_loopback,
     hash_password,
     matches_password,
@@ -56,6 +57,11 @@ class Configuration:
             await trio.to_thread.run_sync(hash_password, password) if isinstance(password, str) and password else ""
         )
         stored = setting_db.check(values, hashed)
+        if stored.get(TRUST_CA) == "true" != self._node.settings.get(TRUST_CA) and self._node.ca_certificate is None:
+            raise Invalid(
+                f"Cannot enable {TRUST_CA}: this server has no CA. Put the CA's certificate in "
+                f"{self._node.directory / 'server.ca'} on every member, and restart the daemons"
+            )
 
         def rule(tx: Tx) -> None:
             check(tx)

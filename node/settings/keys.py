@@ -5,10 +5,12 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Callable, Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import urlsplit
 
 from lxdnode.drivers.config import Key, Table, accepts, boolean, is_true, parse_integer
 from lxdnode.drivers.images import compressors
+from lxdnode.drivers.storage.keys import check_expiry
 
 
 @accepts("bool")
@@ -84,6 +86,21 @@ def _compressor(value: str) -> None:
 def _own_address(value: str) -> None:
     if value and is_wildcard(with_port(value)):
         raise ValueError("Wildcard addresses aren't allowed: other members need a specific address to connect to")
+
+
+def plain_address(text: str) -> IPv4Address | IPv6Address:
+    """Parse an IP address. An IPv4-mapped address, as a dual-stack socket reports it, becomes an IPv4 address."""
+    address = ip_address(text)
+    return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+
+def trusted_proxies(value: str) -> list[IPv4Address | IPv6Address]:
+    """Parse the value of `core.https_trusted_proxy`, or raise ValueError."""
+    return [plain_address(address.strip()) for address in value.split(",") if address.strip()]
+
+
+def _proxies(value: str) -> None:
+    trusted_proxies(value)
 
 
 def _deprecated(default: str) -> Callable[[str], None]:
@@ -201,6 +218,13 @@ SERVER_KEYS = Table(
             doc="Origin whose web pages may use the API (Access-Control-Allow-Origin)",
         ),
         Key(
+            "core.https_trusted_proxy",
+            _proxies,
+            live=True,
+            extension="server_trusted_proxy",
+            doc="Comma-separated IP addresses of load balancers that may name their client in a PROXY protocol header",
+        ),
+        Key(
             "core.macaroon.endpoint",
             _server,
             live=True,
@@ -225,6 +249,21 @@ SERVER_KEYS = Table(
         Key("core.proxy_http", live=True, doc="Proxy for outgoing HTTP requests"),
         Key("core.proxy_https", live=True, doc="Proxy for outgoing HTTPS requests, such as image downloads"),
         Key("core.proxy_ignore_hosts", live=True, doc="Comma-separated hosts that are reached without a proxy"),
+        Key(
+            "core.remote_token_expiry",
+            check_expiry,
+            live=True,
+            extension="remote_token_expiry",
+            doc="Time for which a new trust token is valid, such as 3H or 7d; unlimited if unset",
+        ),
+        Key(
+            "core.trust_ca_certificates",
+            _boolean,
+            "false",
+            live=True,
+            extension="trust_ca_certificates",
+            doc="Whether every client whose certificate is signed by the CA in server.ca has full access",
+        ),
         Key("core.trust_password", live=True, doc="Password that lets a client add its certificate to the trust store"),
         Key(
             "images.auto_update_cached",
@@ -277,7 +316,13 @@ SERVER_KEYS = Table(
     ],
 )
 BOOLEAN_KEYS = frozenset(
-    {"backups.trusted", "core.https_allowed_credentials", "core.metrics_authentication", "images.auto_update_cached"}
+    {
+        "backups.trusted",
+        "core.https_allowed_credentials",
+        "core.metrics_authentication",
+        "core.trust_ca_certificates",
+        "images.auto_update_cached",
+    }
 )
 ADDRESS_KEYS = frozenset({"cluster.https_address", "core.debug_address", "core.https_address", "core.metrics_address"})
 PASSWORD = "core.trust_password"
@@ -287,12 +332,17 @@ BACKUP_SIGNING_KEY = "backups.signing_key"
 """The key that signs exported backups. It is stored like `LOGIN_SECRET`."""
 SECRETS = frozenset({PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, "maas.api.key"})
 """Settings that are never shown in the history, not even as a hash."""
+TOKEN_EXPIRY = "core.remote_token_expiry"
+TRUST_CA = "core.trust_ca_certificates"
+TRUSTED_PROXY = "core.https_trusted_proxy"
 ADDRESS = "core.https_address"
 DEBUG_ADDRESS = "core.debug_address"
 ORIGIN = "core.https_allowed_origin"
 CLUSTER_ADDRESS = "cluster.https_address"
 METRICS_ADDRESS = "core.metrics_address"
 METRICS_AUTHENTICATION = "core.metrics_authentication"
+EXTRA_KEYS = frozenset({METRICS_AUTHENTICATION, TOKEN_EXPIRY, TRUST_CA, TRUSTED_PROXY})
+"""Cluster-wide keys that the first release does not know. Add every new one: see `records.CLUSTER_EXTRA`."""
 METRICS_SCHEME = "metrics://"
 """Prefix of a listen address on which only the metrics and health checks are served."""
 _METRICS_PORT = 9100

@@ -2,7 +2,7 @@
 
 from lxdnode.drivers.config import Key, is_true
 from lxdnode.node.projects.records import project_setting
-from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, METRICS_ADDRESS, METRICS_AUTHENTICATION, SERVER_KEYS
+from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, EXTRA_KEYS, METRICS_ADDRESS, SERVER_KEYS
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, member_group
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
@@ -18,7 +18,7 @@ def group_of(key: Key, member: int) -> str:
     """Return the database group that holds a member's value of a server configuration key."""
     if key.member:
         return member_group(member)
-    return CLUSTER_EXTRA if key.name == METRICS_AUTHENTICATION else CLUSTER
+    return CLUSTER_EXTRA if key.name in EXTRA_KEYS else CLUSTER
 
 
 def value_of(view: View, member: int, name: str) -> str:

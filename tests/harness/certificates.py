@@ -75,6 +75,17 @@ def authority() -> KeyPair:
     return _pair(created, key)
 
 
+def revocation_list(authority: KeyPair, *revoked: KeyPair) -> bytes:
+    """Return a PEM CRL in which `authority` revokes some certificates."""
+    issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
+    since = issuer.not_valid_before_utc
+    builder = x509.CertificateRevocationListBuilder(issuer.subject, since, issuer.not_valid_after_utc)
+    for pair in revoked:
+        serial = x509.load_der_x509_certificate(pair.der).serial_number
+        builder = builder.add_revoked_certificate(x509.RevokedCertificateBuilder(serial, since).build())
+    return builder.sign(_private(authority), hashes.SHA384()).public_bytes(serialization.Encoding.PEM)
+
+
 def _private(pair: KeyPair) -> ec.EllipticCurvePrivateKey:
     return cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(pair.key.encode(), None))
 

@@ -1,15 +1,16 @@
 """PKI mode: only clients and members with a certificate from the CA can become trusted."""
 
 import json
+from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from lxdnode.node.tls.keypair import KeyPair, generate
+from lxdnode.node.tls.keypair import KeyPair, generate, save
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
-from tests.harness.certificates import authority, issued
-from tests.harness.daemons import PASSWORD, Cluster, Daemon
+from tests.harness.certificates import authority, issued, revocation_list
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name
 from tests.harness.servers import PREFIX
 from tests.harness.tls_clients import curl
 
@@ -28,9 +29,9 @@ def signer() -> KeyPair:
 
 
 @pytest.fixture
-def guarded(directory: Path, signer: KeyPair) -> Iterator[Daemon]:
+def guarded(directory: Path, signer: KeyPair, tmp_path: Path) -> Iterator[Daemon]:
     """A server whose certificate was issued by the CA."""
-    created = Cluster(directory / "k", 1, PREFIX + "k", "10.99.0")
+    created = Cluster(directory / short_name(tmp_path), 1, PREFIX + "k", "10.99.0")
     try:
         install_pair(created[1].directory, "server", issued(signer, created[1].address.partition(":")[0]), signer)
         created.start()
@@ -55,6 +56,56 @@ def test_only_ca_signed_client_can_add_itself(guarded: Daemon, signer: KeyPair) 
     assert b"auth: trusted" in guarded.lxc("info", "self:").stdout
     install_pair(conf, "client", issued(authority()), signer)
     assert b"auth: untrusted" in guarded.lxc("info", "self:").stdout
+
+
+def status_of(server: Daemon, pair: KeyPair, directory: Path) -> int:
+    """Return the status of a request that needs full access, sent with a client certificate."""
+    save(directory, "client", pair)
+    files = (directory / "client.crt", directory / "client.key")
+    return curl(server, f"https://{server.address}/1.0/profiles", pair=files)[0]
+
+
+@pytest.mark.extension("trust_ca_certificates")
+def test_ca_signature_alone_can_grant_trust(guarded: Daemon, signer: KeyPair, tmp_path: Path) -> None:
+    client, scraper, revoked, listed = (issued(signer) for _ in range(4))
+    for kind, pair in (("metrics", scraper), ("client", listed)):
+        guarded.post("/1.0/certificates", {"type": kind, "certificate": b64encode(pair.der).decode()})
+    assert status_of(guarded, client, tmp_path) == 403
+    guarded.patch("/1.0", {"config": {"core.trust_ca_certificates": "true"}})
+    assert [status_of(guarded, pair, tmp_path) for pair in (client, revoked, listed)] == [200] * 3
+    others = (scraper, generate(), issued(authority()), issued(signer, expired=True))
+    assert [status_of(guarded, pair, tmp_path) for pair in others] == [403] * 4
+
+    (guarded.directory / "ca.crl").write_bytes(revocation_list(signer, revoked, listed))
+    guarded.terminate()
+    guarded.start().wait_ready()
+    assert [status_of(guarded, pair, tmp_path) for pair in (client, revoked, listed)] == [200, 403, 403]
+    guarded.patch("/1.0", {"config": {"core.trust_ca_certificates": ""}})
+    assert status_of(guarded, client, tmp_path) == 403
+
+    (guarded.directory / "ca.crl").write_bytes(revocation_list(authority()))
+    guarded.terminate()
+    with pytest.raises(RuntimeError, match=r"ca\.crl: it is not signed by the CA"):
+        guarded.start().wait_ready()
+
+
+def test_server_without_ca_trusts_nobody_by_signature(directory: Path, signer: KeyPair, tmp_path: Path) -> None:
+    """Without a CA every certificate counts as signed, which must not combine with core.trust_ca_certificates."""
+    created = Cluster(directory / "n", 1, PREFIX + "n", "10.99.2")
+    server = created[1]
+    try:
+        install_pair(server.directory, "server", issued(signer), signer)
+        created.start()
+        server.patch("/1.0", {"config": {"core.https_address": server.address, "core.trust_ca_certificates": "true"}})
+        server.terminate()
+        (server.directory / "server.ca").unlink()
+        server.start().wait_ready()
+        assert [status_of(server, pair, tmp_path) for pair in (generate(), issued(signer))] == [403, 403]
+        server.patch("/1.0", {"config": {"core.trust_ca_certificates": "false"}})
+        with pytest.raises(ApiError, match="this server has no CA"):
+            server.patch("/1.0", {"config": {"core.trust_ca_certificates": "true"}})
+    finally:
+        created.stop()
 
 
 def test_joiner_needs_ca_signature_as_well_as_password(guarded: Daemon, signer: KeyPair, tmp_path: Path) -> None:
