@@ -55,6 +55,13 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     """Origin of the web page, if this is a cross-site browser request."""
     forwarded_for: dict[str, str] | None = None
     """The `requestor` of a forwarded request, as determined by the member that received it."""
+    projects: frozenset[str] | None = None
+    """Names of the projects that the caller's certificate is restricted to, or None if it is not restricted."""
+
+    @property
+    def is_admin(self) -> bool:
+        """Whether the caller has full access: it is trusted and not restricted to projects."""
+        return self.trusted and self.projects is None
 
     @property
     def requestor(self) -> dict[str, str]:
