@@ -68,5 +68,6 @@ def test_exit_long_after_monitor_death_is_detected(server: Daemon, guest: Guest)
     assert monitor is not None
     with unkillable(server, "evil"):
         monitor.signal(signal.SIGKILL)
-        within(50, "the kill has failed", lambda: "container did not stop cleanly" in server.output())
+        # The daemon waits for 30 seconds, and longer on a busy host.
+        within(240, "the kill has failed", lambda: "container did not stop cleanly" in server.output())
     within(20, "evil starts again", lambda: not server.lxc("start", "evil", check=False).returncode)

@@ -30,7 +30,7 @@ from tests.harness.namespaces import Host
 
 FILES = (
     *(f"node/instances/{name}.py" for name in (
-        "backups/manager", "backups/files", "backups/importer", "manager", "root_volume", "lifecycle", "moves/manager",
+        "backups/manager", "backups/paths", "backups/importer", "manager", "root_volume", "lifecycle", "moves/manager",
         "running/runner", "running/handle", "running/limits", "running/start_settings", "running/reattach",
         "lxc/driver", "lxc/config", "lxc/devices", "lxc/checkpoints", "snapshots/manager",
     )),
@@ -56,7 +56,7 @@ FILES = (
     "drivers/lxc/mounts.py",
     "drivers/lxc/forkserver/client.py",
     "drivers/storage/archive.py",
-    *(f"drivers/storage/btrfs/{name}.py" for name in ("disk", "driver", "nesting", "quotas", "subvolumes")),
+    *(f"drivers/storage/btrfs/{name}.py" for name in ("backing_filesystem", "driver", "nesting", "quotas", "subvolumes")),
     "drivers/storage/dir/driver.py",
     "drivers/storage/backing_device.py",
     "drivers/storage/fsutil.py",

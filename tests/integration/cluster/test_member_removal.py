@@ -289,7 +289,7 @@ def create_with_many_snapshots(member: Daemon) -> str:
     """Create a container with more snapshots than one transaction can delete, and return its URL."""
     url = f"/1.0/containers/{'c' * 63}"
     member.post(f"/1.0/containers?target={member.name}", {"name": "c" * 63, "source": {"type": "none"}})
-    for number in range(400):
+    for number in range(500):
         member.post(f"{url}/snapshots", {"name": f"{number:0190}"})
     return url
 

@@ -268,7 +268,7 @@ def test_image_is_imported_from_url(site: https_server.HttpsSite, member: Daemon
     assert info["update_source"]["server"] == f"{site.url}/moved"
     assert (info["update_source"]["protocol"], info["update_source"]["alias"]) == ("direct", fingerprint)
     for path, message in (("/bare", "Missing LXD-Image-Hash header"), ("/half", "Missing LXD-Image-URL header")):
-        with pytest.raises(ApiError, match=f"^{message}$"):
+        with pytest.raises(ApiError, match=f"^{message} in the response"):
             member.post(IMAGES, {"source": {"type": "url", "url": site.url + path}})
 
 
