@@ -206,6 +206,18 @@ ADDITIONAL = (
     Extension("remote_token_expiry", "full"),
     Extension("trust_ca_certificates", "full"),
     Extension("server_trusted_proxy", "full"),
+    Extension("projects_limits", "full"),
+    Extension("projects_limits_disk", "full"),
+    Extension("projects_limits_instances", "full"),
+    Extension("project_usage", "full"),
+    Extension("projects_restrictions", "full"),
+    Extension("projects_restricted_backups_and_snapshots", "full"),
+    Extension("projects_restricted_intercept", "full"),
+    Extension("projects_networks_restricted_access", "full"),
+    Extension("projects_compression", "full"),
+    Extension("projects_images_remote_cache_expiry", "full"),
+    Extension("projects_images_auto_update", "full"),
+    Extension("usedby_consistency", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -51,6 +51,7 @@ from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
+from lxdnode.node.projects import admission
 from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
@@ -158,7 +159,7 @@ class _Daemon:
 
     def _node(self, opened: RaftNode, own: KeyPair, nursery: trio.Nursery) -> Node:
         """Build the daemon state that all services share."""
-        store = Store(opened, opened.identity.member)
+        store = Store(opened, opened.identity.member, admission.check_transaction)
         self._peers = Peers(self._directory, store)
         view = store.view()
         presented = own

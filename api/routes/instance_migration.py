@@ -32,9 +32,9 @@ from lxdnode.node.migration.session import (
     ProgressCallback,
 )
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import with_project
 from lxdnode.node.storage import volume_copies
-from lxdnode.node.store.tables import Tx
 
 Work = Callable[[Operation, MigrationSockets, ProgressCallback], Awaitable[None]]
 Dial = Callable[[], AbstractAsyncContextManager[MigrationSockets]]
@@ -141,6 +141,8 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
     # Accept a checkpoint only if the client asked for one. The secrets come from the source, which could otherwise gain
     # root here.
     stored = source.live
+    if stored and source.type != "copy":
+        restrictions.check_action(request.node.store.view(), wanted.project, restrictions.LOWLEVEL)
     live = stored and (source.mode == "push" or CRIU_SOCKET in source.secrets)
     if live:
         request.services.containers.migrations.require_criu("destination")
@@ -148,7 +150,7 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
         wanted = migration_manager.with_local_pool(request.node.store.view(), wanted)
     own = request.services.containers
     # Dry run: LXD reports these errors in the response.
-    instance_db.reserve(Tx(request.node.log.state), new_id(), wanted, own.lifecycle.host, "")
+    request.node.store.dry_run(lambda tx: instance_db.reserve(tx, new_id(), wanted, own.lifecycle.host, ""))
     receive, requestor = own.migrations.receive, request.caller.author
     reserved = trio.Event()
 

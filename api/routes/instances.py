@@ -37,9 +37,10 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import View
 
 blueprint = ApiBlueprint("instances", __name__)
 
@@ -111,6 +112,7 @@ async def create_container(request: ApiRequest) -> Response:
     By default, a copy is created on the member that has its source, and a container with custom volumes on a member
     that has them.
     """
+    _check_target_allowed(request)
     if request.headers.get("content-type", "") == BACKUP:
         return await _import(request)
     body = await request.json(ContainersPost)
@@ -138,6 +140,12 @@ async def create_container(request: ApiRequest) -> Response:
             await parts.containers.lifecycle.start(id)
 
     return start_operation(request, "Creating container", wanted.name, create, *sources, deferred_cancel=True)
+
+
+def _check_target_allowed(request: ApiRequest) -> None:
+    """Raise Forbidden if a restricted client chooses a member although its project does not allow that."""
+    if request.query.get("target") and not request.caller.is_admin:
+        restrictions.check_action(request.node.store.view(), request.project, restrictions.TARGET)
 
 
 async def _import(request: ApiRequest) -> Response:
@@ -247,6 +255,7 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
 @blueprint.api_route("POST", "/1.0/instances/<name>", target=True, body=ContainerPost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
+    _check_target_allowed(request)
     body = await request.json(ContainerPost)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
     if (
@@ -288,7 +297,7 @@ def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost)
     project = get_project(view, body.project or container.project).name
     _check_movable(view, container, project, name)
     if project != container.project:  # Fail before the volume is copied to another pool.
-        instance_db.rename(Tx(view.state), container.id, name, project)
+        request.node.store.dry_run(lambda tx: instance_db.rename(tx, container.id, name, project))
     pool = view.get_by_name(POOLS, body.pool or container.container.pool)[1].name
     own, requestor = request.services.containers, request.caller.author
     instance_only = body.container_only or body.instance_only

@@ -1,5 +1,6 @@
 """The /1.0/networks endpoints (API extension `network`)."""
 
+from functools import partial
 from urllib.parse import quote
 
 import msgspec
@@ -28,7 +29,8 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.networks.records import Network as Record
-from lxdnode.node.projects.records import container_url, split_qualified
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import container_url, get_project, split_qualified
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("networks", __name__)
@@ -41,8 +43,10 @@ async def list_networks(request: ApiRequest) -> Response:
     Returns URLs or, with `recursion`, objects.
     """
     view = await request.view()
-    managed = {record.name: record for _id, record in view.all(NETWORKS) if record.phase != "deleting"}
-    host_interfaces = await request.services.networks.interfaces.read()
+    is_visible = partial(restrictions.allows_network, view, get_project(view, request.project))
+    records = (record for _id, record in view.all(NETWORKS) if record.phase != "deleting")
+    managed = {record.name: record for record in records if is_visible(record.name)}
+    host_interfaces = [one for one in await request.services.networks.interfaces.read() if is_visible(one.name)]
     others = {interface.name: interface for interface in host_interfaces if interface.name not in managed}
     if not request.recursion:
         return sync([_url(name) for name in [*sorted(managed), *others]])
@@ -77,7 +81,7 @@ async def create_network(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/networks/<name>", extension="network", target=True, response=Network)
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
-    view, name = await request.view(), request.arguments["name"]
+    view, name = await request.view(), _name(request)
     used = used_by.containers(view, name)
     if network_db.find_id(view, name) is not None:
         target = request.target(view)
@@ -105,14 +109,14 @@ async def patch_network(request: ApiRequest) -> Response:
 async def rename_network(request: ApiRequest) -> Response:
     """Rename a network. This is possible only on a server with a single member."""
     body = await request.json(NetworkPost)
-    await request.services.networks.rename(request.arguments["name"], body.name, request.caller.author)
+    await request.services.networks.rename(_name(request), body.name, request.caller.author)
     return created(_url(body.name))
 
 
 @blueprint.api_route("DELETE", "/1.0/networks/<name>", extension="network", idempotent=True)
 async def delete_network(request: ApiRequest) -> Response:
     """Delete an unused network from all members."""
-    id = await request.transact(lambda tx: network_db.remove(tx, request.arguments["name"]))
+    id = await request.transact(lambda tx: network_db.remove(tx, _name(request)))
     await request.services.networks.await_removed(id)
     return empty()
 
@@ -121,7 +125,7 @@ async def delete_network(request: ApiRequest) -> Response:
 async def list_leases(request: ApiRequest) -> Response:
     """List a network's DHCP leases: the static ones of all members and the dynamic ones of this member."""
     await request.view()
-    return sync(request.services.networks.leases(request.arguments["name"], request.project))
+    return sync(request.services.networks.leases(_name(request), request.project))
 
 
 @blueprint.api_route("GET", "/1.0/networks/<name>/state", extension="network_state", target=True, response=NetworkState)
@@ -129,7 +133,7 @@ async def show_state(request: ApiRequest) -> Response:
     """Get the addresses and counters of a managed or unmanaged network interface on a member."""
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
-    name = request.arguments["name"]
+    name = _name(request)
     interface = await _interface(name, f"Interface '{name}' not found")
     addresses = [
         Address(address.family, address.address, address.netmask, address.scope) for address in interface.addresses
@@ -139,6 +143,14 @@ async def show_state(request: ApiRequest) -> Response:
     )
     state = "up" if interface.is_up else "down"
     return sync(NetworkState(addresses, counters, interface.hwaddr, interface.mtu, state, interface.kind))
+
+
+def _name(request: ApiRequest) -> str:
+    """Return the name of the network in the URL, or raise NotFound if the project's restrictions hide it."""
+    view, name = request.node.store.view(), request.arguments["name"]
+    if not restrictions.allows_network(view, get_project(view, request.project), name):
+        raise NotFound(f"Network '{name}' not found")
+    return name
 
 
 def _target_member(request: ApiRequest, view: View) -> int | None:
@@ -151,7 +163,7 @@ def _target_member(request: ApiRequest, view: View) -> int | None:
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     view = await request.view()
-    id, record = view.get_by_name(NETWORKS, request.arguments["name"])
+    id, record = view.get_by_name(NETWORKS, _name(request))
     target = _target_member(request, view)
     request.check_etag_early(_etag(request, view, record, target))
     body = await request.json(NetworkPut)

@@ -8,9 +8,10 @@ from quart.wrappers import Response
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectsPost
+from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectResource, ProjectsPost, ProjectState
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import db as project_db
+from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
 from lxdnode.node.store.tables import Tx, View
@@ -85,6 +86,21 @@ async def delete_project(request: ApiRequest) -> Response:
     """Delete an empty project."""
     await request.transact(lambda tx: project_db.remove(tx, request.arguments["name"]))
     return empty()
+
+
+@blueprint.api_route(
+    "GET", "/1.0/projects/<name>/state", response=ProjectState, extension="project_usage", needs_project=False
+)
+async def show_project_state(request: ApiRequest) -> Response:
+    """Get the limits of a project, and how much of each is allocated."""
+    view = await request.view()
+    record = get_project(view, request.arguments["name"])
+    maximums = limits.configured(record)
+    resources = {
+        limit.removeprefix("limits."): ProjectResource(maximums.get(limit, -1), usage)
+        for limit, usage in limits.usage(view, record.name).items()
+    }
+    return sync(ProjectState(resources))
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:

@@ -11,9 +11,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NodeError, NotFound
-from lxdnode.node.projects.records import profile_url, with_project
+from lxdnode.node.projects.records import profile_url
 from lxdnode.node.storage import pools_db, volumes_db
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.records import POOLS, custom_volume_url
 from lxdnode.node.storage.records import Pool as Record
 from lxdnode.node.store.tables import Tx, View
 
@@ -178,13 +178,10 @@ def _used_by(view: View, id: str, record: Record, target: int | None) -> list[st
         *(volume for _id, volume in volumes_db.all_volumes(view, id)),
     ]
     existing = [volume for volume in volumes if target in (None, volume.member)]
-    custom = sorted({(volume.project, volume.name) for volume in existing if volume.kind == "custom"})
+    custom = (volume for volume in existing if volume.kind == "custom")
     others = (volume for volume in existing if volume.kind != "custom")
     return [
         *sorted({url for other in others for url in volumes_db.used_by(view, record.name, other)}),
-        *(
-            with_project(f"{_url(record.name)}/volumes/custom/{quote(name, safe='')}", project)
-            for project, name in custom
-        ),
+        *sorted(custom_volume_url(view, record, volume) for volume in custom),
         *(profile_url(*profile) for profile in pools_db.profiles_using(view, record.name)),
     ]

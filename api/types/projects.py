@@ -24,6 +24,19 @@ class ProjectPost(msgspec.Struct):
     name: str = ""
 
 
+class ProjectResource(msgspec.Struct, rename="pascal"):
+    """The limit of a resource, or -1 if there is none, and the allocated amount. Sizes are in bytes."""
+
+    limit: int
+    usage: int
+
+
+class ProjectState(msgspec.Struct):
+    """The resources of a project, by the names of their `limits.*` keys without that prefix."""
+
+    resources: dict[str, ProjectResource]
+
+
 class Project(msgspec.Struct):
     """A project. `used_by` lists the URLs of its containers, profiles, images and custom volumes."""
 

@@ -29,6 +29,7 @@ class DeviceContext:
         shifted: Whether to use an ID-mapped mount (`idmap=container`).
         nvidia: Whether the NVIDIA runtime provides the device nodes that all GPUs share.
         pools: Directory in which the storage pools are mounted.
+        beneath: Host directory that symlinks in a disk's source must not lead out of.
     """
 
     name: str
@@ -40,6 +41,7 @@ class DeviceContext:
     shifted: bool = False
     nvidia: bool = False
     pools: Path | None = None
+    beneath: Path | None = None
 
     def state_path(self, kind: str, what: str = "") -> Path:
         """Return the path of a host-side state file of this device, named `KIND.DEVICE.SUFFIX`.

@@ -91,7 +91,15 @@ def _prepare_source(context: DeviceContext, source: Path, recursive: bool, read_
     The source is first mounted on the host if the container's root user could not mount it, or not safely.
     """
     kept = context.state_path("disk", "mnt")
-    if not context.path and (pool_path := source_path.split_pool_path(source, context.pools)):
+    if not context.path and context.beneath:
+        with source_path.open_beneath(context.beneath, source, context.pools) as path_fd:
+            pinned = Path(f"/proc/self/fd/{path_fd}")
+            if pinned.is_block_device():
+                _mount_block(context, pinned.readlink(), kept)
+            else:
+                is_safe = not context.idmap or not source_path.split_pool_path(source, context.pools)
+                mounts.bind_on_host(pinned, kept, recursive, read_only, suid=is_safe, dev=is_safe)
+    elif not context.path and (pool_path := source_path.split_pool_path(source, context.pools)):
         with source_path.open_in_pool(*pool_path) as path_fd:
             # Setuid files created by container root are owned by host root in the pool.
             pinned, is_privileged = Path(f"/proc/self/fd/{path_fd}"), not context.idmap

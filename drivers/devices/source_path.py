@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from lxdnode.drivers.linux import files
 from lxdnode.drivers.linux.files import Root
 
 _MAX_COMPONENTS = 4096
@@ -83,6 +84,27 @@ def volume_of(source: Path, pools: Path | None) -> Path:
     """
     pool_path = split_pool_path(source, pools)
     return pool_path[0].joinpath(*pool_path[1][:2]) if pool_path else source
+
+
+@contextmanager
+def open_beneath(directory: Path, source: Path, pools: Path | None) -> Iterator[int]:
+    """Open a source path below a directory, and yield an O_PATH descriptor.
+
+    Raises:
+        OSError: A symlink is absolute or leads out of the directory.
+    """
+    with HostRoot(pools) as host, host.open_path(str(directory)) as directory_fd:
+        try:
+            path_fd = files.open_beneath(directory_fd, str(source.relative_to(directory)))
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            message = f"{source} has a symlink that is absolute or leaves {directory} (restricted.devices.disk.paths)"
+            raise OSError(errno.EXDEV, message) from None
+    try:
+        yield path_fd
+    finally:
+        os.close(path_fd)
 
 
 @contextmanager

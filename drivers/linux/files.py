@@ -29,7 +29,7 @@ TEMP_NAME = ".lxd-node.new"
 _MAX_ENTRIES = 100_000
 """Maximum directory entries to read into memory."""
 _OPENAT2 = 437
-_RESOLVE_IN_ROOT, _RESOLVE_NO_MAGICLINKS = 0x10, 0x02
+_RESOLVE_IN_ROOT, _RESOLVE_BENEATH, _RESOLVE_NO_MAGICLINKS = 0x10, 0x08, 0x02
 _RETRIES = 100
 """openat2 returns EAGAIN on a concurrent rename: 2 of 3,000 opens under constant renames."""
 _PR_SET_SECUREBITS, _NO_SETUID_FIXUP = 28, 1 << 2
@@ -63,6 +63,26 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 class _OpenHow(ctypes.Structure):
     _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
+
+
+def _openat2(directory_fd: int, path: str, flags: int, resolve: int = _RESOLVE_IN_ROOT) -> int:
+    open_how = _OpenHow(flags | os.O_CLOEXEC, 0, resolve | _RESOLVE_NO_MAGICLINKS)
+    name = os.fsencode(path or "/")
+    if b"\0" in name:  # The kernel would truncate the path there.
+        raise OSError(errno.EINVAL, "The path contains a NUL byte", path)
+    for _ in range(_RETRIES):
+        descriptor = _libc.syscall(_OPENAT2, directory_fd, name, ctypes.byref(open_how), ctypes.sizeof(open_how))
+        if descriptor >= 0:
+            return int(descriptor)
+        number = ctypes.get_errno()
+        if number != errno.EAGAIN:
+            break
+    raise OSError(number, os.strerror(number), path)
+
+
+def open_beneath(directory_fd: int, path: str) -> int:
+    """Return an O_PATH descriptor for a relative path. Raise OSError with EXDEV if it leads out of the directory."""
+    return _openat2(directory_fd, path, os.O_PATH, _RESOLVE_BENEATH)
 
 
 @dataclass(frozen=True)
@@ -312,28 +332,12 @@ class Root:
 
     def _open(self, path: str, flags: int) -> int:
         """Open a path. Host-owned files are looked up again as container root, so that directory permissions apply."""
-        descriptor = self._openat2(path, flags)
+        descriptor = _openat2(self._descriptor, path, flags)
         if self.is_host_owned(descriptor):
             with self._as_root(descriptor):
                 os.close(descriptor)
-                return self._openat2(path, flags)
+                return _openat2(self._descriptor, path, flags)
         return descriptor
-
-    def _openat2(self, path: str, flags: int) -> int:
-        open_how = _OpenHow(flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
-        name = os.fsencode(path or "/")
-        if b"\0" in name:  # The kernel would truncate the path there.
-            raise OSError(errno.EINVAL, "The path contains a NUL byte", path)
-        for _ in range(_RETRIES):
-            descriptor = _libc.syscall(
-                _OPENAT2, self._descriptor, name, ctypes.byref(open_how), ctypes.sizeof(open_how)
-            )
-            if descriptor >= 0:
-                return int(descriptor)
-            number = ctypes.get_errno()
-            if number != errno.EAGAIN:
-                break
-        raise OSError(number, os.strerror(number), path)
 
     def _reopen(self, path_fd: int, flags: int, path: str) -> int:
         """Reopen an O_PATH descriptor if it is a regular file. Opening a device has side effects, and a FIFO blocks."""

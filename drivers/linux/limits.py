@@ -15,6 +15,12 @@ from lxdnode.drivers.linux.cgroup import Layout, Setting
 
 Allowance = tuple[int, int] | int
 """A CPU allowance: (quota, period) in milliseconds, or a percentage."""
+HARMLESS_RLIMITS = frozenset(
+    "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rttime sigpending stack".split()
+)
+"""All resource limits except `rtprio`, which LXC also accepts by number. Real-time processes can monopolize all CPUs
+regardless of `limits.cpu` and similar keys.
+"""
 _MAX_PRIORITY = 10
 _DEFAULT_SHARES = 1024
 

@@ -13,7 +13,7 @@ import msgspec
 from lxdnode.node.certificates.records import TOKENS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.projects.records import project_of_url, with_project
+from lxdnode.node.projects.records import ALLOCATION_LOCKS, project_of_url, with_project
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.storage.records import Volume, name_index
@@ -287,7 +287,7 @@ def render(index: int, position: int, transaction: Transaction, before: Iterable
                 _display_value(write, write.value if isinstance(write, Put) else None),
             )
             for write, old in zip(transaction.writes, before, strict=True)
-            if write.table != COMMIT_MARKERS.name
+            if write.table not in (COMMIT_MARKERS.name, ALLOCATION_LOCKS.name)
         ],
         [{"action": event.action, "source": event.source, "context": event.context} for event in transaction.events],
     )

@@ -33,7 +33,8 @@ from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
+from lxdnode.node.projects import admission, restrictions
+from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, get_project
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
@@ -163,6 +164,9 @@ def resolve_request(
         NodeError: The request is invalid. Messages match LXD's.
     """
     _check_stateful_copy(request)
+    if request.source.type in ("image", "none") and restrictions.is_restricted(record := get_project(view, project)):
+        # Only a copy or a migration has a reason to bring the volatile keys of another server.
+        restrictions.check_config(record, f'container "{request.name}"', volatile.split(request.config)[1])
     origin = _find_origin(view, node, project, request.source)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
     wanted = db.ContainerSpec(
@@ -194,6 +198,8 @@ async def create(
 ) -> str:
     """Create a container, first downloading its image if necessary, and return its ID."""
     if isinstance(origin, RemoteImageSource):
+        if admission.has_policy(node.store.view(), wanted.project):  # Fail before the download.
+            node.store.dry_run(lambda tx: db.reserve(tx, new_id(), wanted, containers.host, operation.id))
         with interruptible():
             report = operation.progress("download_progress")
             project = effective_project(node.store.view(), wanted.project, IMAGES_FEATURE)

@@ -15,6 +15,7 @@ from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import (
+    ALLOCATION_LOCKS,
     KIND,
     NETWORKS_FEATURE,
     PROFILES_FEATURE,
@@ -27,7 +28,7 @@ from lxdnode.node.projects.records import (
     project_id,
     with_project,
 )
-from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.storage.records import custom_volume_url, custom_volumes
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
@@ -120,6 +121,8 @@ def remove(tx: Tx, name: str) -> None:
     _remove_default_profile(tx, name)
     tx.release_name(KIND, name)
     tx.delete(PROJECTS, id)
+    if tx.get(ALLOCATION_LOCKS, id) is not None:
+        tx.delete(ALLOCATION_LOCKS, id)
 
 
 def used_by(view: View, name: str) -> list[str]:
@@ -127,15 +130,8 @@ def used_by(view: View, name: str) -> list[str]:
     paths = [f"/1.0/instances/{container}" for container in _names(view, CONTAINERS.kind, name)]
     paths += [f"/1.0/profiles/{quote(profile, safe='')}" for profile in _names(view, PROFILES.kind, name)]
     paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]
-    paths += sorted(
-        {
-            f"/1.0/storage-pools/{quote(pool.name, safe='')}/volumes/custom/{quote(volume.name, safe='')}"
-            for pool_id, pool in view.all(POOLS)
-            for _id, volume in view.all(VOLUMES, pool_id)
-            if (volume.kind, volume.project) == ("custom", name)
-        }
-    )
-    return [with_project(path, name) for path in paths]
+    volumes = sorted(custom_volume_url(view, pool, volume) for pool, volume in custom_volumes(view, name))
+    return [with_project(path, name) for path in paths] + volumes
 
 
 def _names(view: View, kind: str, project: str) -> list[str]:

@@ -1,10 +1,62 @@
 """The configuration keys of projects."""
 
-from lxdnode.drivers.config import Key, Table, boolean
+import re
+from dataclasses import replace
+
+from lxdnode.drivers.config import Key, Table, boolean, one_of, size, uint32
 from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
+from lxdnode.node.settings.keys import SERVER_KEYS
 
 FEATURES = (IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE)
 """The `features.*` keys that are enabled in a new project, unless the request sets them."""
+
+_SERVER_OVERRIDES = {
+    "backups.compression_algorithm": "projects_compression",
+    "images.auto_update_cached": "projects_images_auto_update",
+    "images.auto_update_interval": "projects_images_auto_update",
+    "images.compression_algorithm": "projects_compression",
+    "images.remote_cache_expiry": "projects_images_remote_cache_expiry",
+}
+"""The server keys that a project can override, and the API extensions that introduced this."""
+
+_BLOCKED_DEVICES = ("gpu", "infiniband", "pci", "proxy", "unix-block", "unix-char", "unix-hotplug", "usb")
+
+
+def split_list(value: str) -> list[str]:
+    """Return the items of a comma-separated configuration value."""
+    return [item.strip() for item in value.split(",")] if value else []
+
+
+def parse_id_ranges(value: str) -> list[range]:
+    """Parse a list of user or group IDs, such as `1000,2000-2999`.
+
+    Raises:
+        ValueError: An item is malformed.
+    """
+    ranges = []
+    for item in split_list(value):
+        match = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", item)
+        if match is None or not int(match[1]) <= int(match[2] or match[1]) < 1 << 32:
+            raise ValueError(f'Invalid ID range "{item}": expected an ID such as 1000, or a range such as 1000-1999')
+        ranges.append(range(int(match[1]), int(match[2] or match[1]) + 1))
+    return ranges
+
+
+def _id_ranges(value: str) -> None:
+    parse_id_ranges(value)
+
+
+def _absolute_paths(value: str) -> None:
+    for path in split_list(value):
+        if not path.startswith("/") or ".." in path.split("/"):
+            raise ValueError(f'Invalid path "{path}": it must be absolute and must not contain ".."')
+
+
+def _restriction(name: str, doc: str, *choices: str, extension: str = "projects_restrictions") -> Key:
+    """Declare a `restricted.*` key. The first of its choices is the default."""
+    choices = choices or ("block", "allow")
+    return Key(f"restricted.{name}", one_of(*choices), choices[0], extension=extension, doc=doc)
+
 
 PROJECT_KEYS = Table(
     'Invalid project configuration key "{key}"',
@@ -13,6 +65,76 @@ PROJECT_KEYS = Table(
         Key(PROFILES_FEATURE, boolean, doc="Use separate profiles. Enabled in a new project"),
         Key(VOLUMES_FEATURE, boolean, doc="Use separate custom volumes. Enabled in a new project"),
         Key(NETWORKS_FEATURE, boolean, doc="Cannot be enabled: all projects use the networks of the default project"),
+        *(
+            replace(
+                key, default="", extension=_SERVER_OVERRIDES[key.name], doc=f"{key.doc}. Overrides the server's key"
+            )
+            for key in SERVER_KEYS
+            if key.name in _SERVER_OVERRIDES
+        ),
+        Key("limits.containers", uint32, extension="projects_limits", doc="Maximum number of containers"),
+        Key("limits.cpu", uint32, extension="projects_limits", doc="Maximum sum of the containers' `limits.cpu`"),
+        Key(
+            "limits.disk",
+            size,
+            extension="projects_limits_disk",
+            doc="Maximum sum of the `size` of root disks and custom volumes. New images must fit into the rest",
+        ),
+        Key("limits.instances", uint32, extension="projects_limits_instances", doc="Maximum number of instances"),
+        Key("limits.memory", size, extension="projects_limits", doc="Maximum sum of the containers' `limits.memory`"),
+        Key("limits.networks", uint32, doc="Maximum number of networks. Only the default project has networks"),
+        Key(
+            "limits.processes",
+            uint32,
+            extension="projects_limits",
+            doc="Maximum sum of the containers' `limits.processes`",
+        ),
+        Key("limits.virtual-machines", uint32, extension="projects_limits", doc="For virtual machines only"),
+        Key("restricted", boolean, "false", extension="projects_restrictions", doc="Enforce the `restricted.*` keys"),
+        _restriction("backups", "Exports of containers", extension="projects_restricted_backups_and_snapshots"),
+        _restriction(
+            "cluster.target",
+            "Choosing a container's cluster member. Administrators always can",
+            extension="projects_restricted_cluster_target",
+        ),
+        _restriction(
+            "containers.interception",
+            "`security.syscalls.intercept.*` in imported containers, where these keys have no effect",
+            *("block", "allow", "full"),
+            extension="projects_restricted_intercept",
+        ),
+        _restriction("containers.lowlevel", "Keys such as `raw.lxc`, which can give control of the host"),
+        _restriction("containers.nesting", "`security.nesting`"),
+        _restriction(
+            "containers.privilege",
+            "`unprivileged` forbids `security.privileged`, and `isolated` also requires `security.idmap.isolated`",
+            *("unprivileged", "isolated", "allow"),
+        ),
+        _restriction(
+            "devices.disk",
+            "Disks other than the root disk. `managed` allows only custom volumes",
+            *("managed", "block", "allow"),
+        ),
+        Key(
+            "restricted.devices.disk.paths",
+            _absolute_paths,
+            doc="Comma-separated host directories to which `restricted.devices.disk=allow` is confined",
+        ),
+        _restriction("devices.nic", "NICs. `managed` allows only managed networks", "managed", "block", "allow"),
+        *(_restriction(f"devices.{name}", f"Devices of type `{name}`") for name in _BLOCKED_DEVICES),
+        Key("restricted.idmap.gid", _id_ranges, doc="Host GIDs that `raw.idmap` may map, such as `1000,2000-2999`"),
+        Key("restricted.idmap.uid", _id_ranges, doc="Host UIDs that `raw.idmap` may map, such as `1000,2000-2999`"),
+        Key(
+            "restricted.networks.access",
+            extension="projects_networks_restricted_access",
+            doc="Comma-separated networks that the project can see and use; if unset, all",
+        ),
+        _restriction(
+            "snapshots",
+            "Taking snapshots of containers and volumes",
+            extension="projects_restricted_backups_and_snapshots",
+        ),
+        _restriction("virtual-machines.lowlevel", "Keys such as `raw.qemu`, which have no effect on containers"),
         Key("user.*", doc="Free-form user data"),
     ],
 )

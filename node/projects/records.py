@@ -7,7 +7,7 @@ from urllib.parse import parse_qsl, quote
 
 from lxdnode.drivers.config import is_true
 from lxdnode.node.errors import NodeError, NotFound
-from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Record, Table, View, names_group
+from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Record, Table, View, names_group
 
 
 class Project(Record, frozen=True):
@@ -24,6 +24,8 @@ class Project(Record, frozen=True):
 
 KIND = "project"
 PROJECTS = Table("projects", Project, KIND)
+ALLOCATION_LOCKS = Table("allocation-locks", Marker)
+"""One record per project ID. Transactions that allocate from a limit write it, so that concurrent ones conflict."""
 SCHEMA_VERSION = 2
 """The schema version that introduced projects. An older member would take two containers of one name for the same."""
 

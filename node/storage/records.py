@@ -3,16 +3,18 @@
 A container's root volume has no record of its own. The container record names its pool and member.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Literal
+from urllib.parse import quote, urlencode
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.storage import keys
+from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
+from lxdnode.node.members.records import MEMBERS, STANDALONE
 from lxdnode.node.projects.records import qualify
-from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table
+from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Record, Table, View, names_group
 
 VolumeKind = Literal["custom", "image", "container"]
 """Volume type as named in the API."""
@@ -108,6 +110,27 @@ NOUN = ResourceType(
 def name_index(pool: str, volume: Volume) -> str:
     """Return the name index for a volume. Volume names are unique per project, pool, volume type and member."""
     return f"volume:{pool}:{volume.kind}:{volume.member}"
+
+
+def custom_volumes(view: View, project: str) -> Iterator[tuple[Pool, Volume]]:
+    """Yield (pool, volume) for a project's custom volumes in any phase. Other projects are not scanned."""
+    members = [int(id) for id in view.raw_records(MEMBERS.name, "")]
+    for pool_id, pool in view.all(POOLS):
+        groups = (names_group(name_index(pool_id, Volume(name="", member=member)), project) for member in members)
+        # A volume has two names while it is being renamed.
+        for id in sorted({entry.id for group in groups for _name, entry in view.all(NAMES, group)}):
+            if (volume := view.get(VOLUMES, id, pool_id)) is not None:
+                yield pool, volume
+
+
+def custom_volume_url(view: View, pool: Pool, volume: Volume) -> str:
+    """Return the URL of a custom volume for a `used_by` list, with `target` if it is local to a cluster member."""
+    query = {} if volume.project == DEFAULT_PROJECT else {"project": volume.project}
+    member = view.get(MEMBERS, str(volume.member))
+    if member and member.name != STANDALONE and not registry.find(pool.driver).is_shared:
+        query["target"] = member.name
+    path = f"/1.0/storage-pools/{quote(pool.name, safe='')}/volumes/custom/{quote(volume.name, safe='')}"
+    return f"{path}?{urlencode(query)}" if query else path
 
 
 def volume_prefix(project: str) -> str:

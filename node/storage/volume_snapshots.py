@@ -20,6 +20,7 @@ from lxdnode.drivers.storage import block_volume_files, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.local_state import LocalState, log_recovery_errors
+from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.pools import Pools, apply_size
@@ -115,6 +116,7 @@ class VolumeSnapshots:
             name = name or snapshots_db.next_snapshot_name(
                 snapshot.name for snapshot in snapshots_db.list_snapshots(view, id).values()
             )
+            restrictions.check_action(view, volume.project, restrictions.SNAPSHOTS)
             snapshots_db.check_name_available(view, id, name)
             undo.add("remove the snapshot", self.delete_incomplete, id)
             await self.reserve(id, {fresh: _snapshot_of(volume, name, expires_at)}, requestor)
@@ -161,13 +163,14 @@ class VolumeSnapshots:
 
         Containers cannot start with the volume until the restore completes.
         """
-        driver, files = self._find(id)[0], to_driver_snapshot(restore.snapshot)
+        (driver, volume), files = self._find(id), to_driver_snapshot(restore.snapshot)
         if not await driver.has_volume(files):
             raise NodeError(f"The snapshot's data is missing from {driver.location(files)}")
+        disk = await block_volume_files.current_size(driver.path(files)) if volume.is_block else 0
         self._node.store.check_quorum()
         check_idle(id)
         try:
-            self._node.store.dry_run(partial(_record_restore, id=id, restore=restore, disk=0))
+            self._node.store.dry_run(partial(_record_restore, id=id, restore=restore, disk=disk))
         except TooLarge as error:
             advice = (
                 "delete the snapshots that the source does not have"

@@ -86,8 +86,10 @@ class Store:
     Each write takes a `requestor` and a description (`request`), which are recorded in the history.
     """
 
-    def __init__(self, log: RaftNode, member: int) -> None:
+    def __init__(self, log: RaftNode, member: int, admit: Callable[[Tx], None] = lambda tx: None) -> None:
+        """Create the store. `admit` runs after every transaction function, and raises NodeError to reject it."""
         self.log = log
+        self._admit = admit
         self.member = member
         self._commit_markers = CommitMarkers()
 
@@ -174,10 +176,15 @@ class Store:
         Raises:
             TooLarge: The transaction would exceed the size limit.
         """
-        func(tx := Tx(self.log.state))
+        self._run(func, tx := Tx(self.log.state))
         size, most = len(encode(self._build(tx, "", "", None))), TRANSACTION_LIMIT - _SIZE_MARGIN
         if size > most:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
+
+    def _run(self, func: Callable[[Tx], T], tx: Tx) -> T:
+        result = func(tx)
+        self._admit(tx)
+        return result
 
     async def _transact(
         self, func: Callable[[Tx], T], requestor: str, request: str, transaction: str | None, commit: _Commit
@@ -251,7 +258,7 @@ class Store:
         """
         tx = Tx(self.log.state)
         try:
-            result = func(tx)
+            result = self._run(func, tx)
             if not tx.is_empty:
                 return tx, result
         except NodeError:
@@ -259,7 +266,7 @@ class Store:
         stale = await self.barrier()
         tx = Tx(self.log.state)
         try:
-            result = func(tx)
+            result = self._run(func, tx)
         except NodeError as error:
             if stale is not None:
                 raise Unavailable(

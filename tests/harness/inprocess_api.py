@@ -32,6 +32,7 @@ from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
+from lxdnode.node.projects import admission
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints
@@ -233,7 +234,7 @@ async def _start(
         home / "raft", cluster=str(uuid.uuid4()), initial=_initial(member, len(members) > 1), member=member.number
     )
     await nursery.start(log.run)
-    store = Store(log, member.number)
+    store = Store(log, member.number, admission.check_transaction)
     await store.transact(lambda draft: _put_others(draft, member, members), requestor="test", request="TEST")
     events = Events()
     operations = Operations(nursery, member.number, member.incarnation, events.operation)

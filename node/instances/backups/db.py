@@ -7,6 +7,7 @@ import msgspec
 
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, check_created
+from lxdnode.node.projects import restrictions
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -62,6 +63,8 @@ def reserve(tx: Tx, container: str, id: str, backup: Backup) -> None:
     Raises:
         NodeError: The name is already in use.
     """
+    if owner := tx.get(CONTAINERS, container):
+        restrictions.check_action(tx, owner.project, restrictions.BACKUPS)
     _check_name_available(tx, container, backup.name)
     tx.put(BACKUPS, id, msgspec.structs.replace(backup, phase="pending"), container)
 

@@ -11,7 +11,7 @@ from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.device import expand_network
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE
-from lxdnode.drivers.linux.limits import default_process_limit
+from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS, default_process_limit
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.backups.format import BackupInstance, Index
@@ -31,12 +31,6 @@ _PRIVILEGED_KEYS = (
 the container, and could make a call that drops host privileges fail or falsely succeed.
 """
 _KERNEL_LIMITS = "limits.kernel."
-_HARMLESS_LIMITS = frozenset(
-    "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rttime sigpending stack".split()
-)
-"""All resource limits except `rtprio`, which LXC also accepts by number. Real-time processes can monopolize all CPUs
-regardless of `limits.cpu` and similar keys.
-"""
 _PRIVILEGED_IF_TRUE = ("nvidia.runtime", "security.devlxd.images", "security.privileged")
 """Keys that are privileged when true. The NVIDIA hook runs on the host file system with the container's environment.
 Images served through /dev/lxd may be private images of another server.
@@ -64,7 +58,7 @@ def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Br
     keys = [key for key in _PRIVILEGED_KEYS if config.get(key)]
     keys += [key for key in _PRIVILEGED_IF_TRUE if is_true(config.get(key))]
     limits = (key for key in config if key.startswith(_KERNEL_LIMITS) and config[key])
-    keys += [key for key in limits if key.removeprefix(_KERNEL_LIMITS) not in _HARMLESS_LIMITS]
+    keys += [key for key in limits if key.removeprefix(_KERNEL_LIMITS) not in HARMLESS_RLIMITS]
     keys += [key for key in _PRIVILEGED_IF_FALSE if is_false(config.get(key))]
     keys += [key for key in _DELAY_KEYS if _exceeds(config.get(key, ""), _MAX_DELAY)]
     keys += [_PROCESSES] if _exceeds(config.get(_PROCESSES, ""), default_process_limit()) else []

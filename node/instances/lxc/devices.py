@@ -36,6 +36,9 @@ from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices
 from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.volatile import device_keys
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import get_project
+from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 
 logger = structlog.get_logger(__name__)
@@ -47,17 +50,17 @@ class DeviceManager:
     """Attaches devices to this member's containers and detaches them. Implements `DeviceDriver`."""
 
     def __init__(
-        self, directory: Path, storage: Storage, runtime: Runtime, nursery: trio.Nursery, shift_volumes: ShiftVolumes
+        self, node: Node, storage: Storage, runtime: Runtime, nursery: trio.Nursery, shift_volumes: ShiftVolumes
     ) -> None:
         """Initialize the device manager.
 
         Args:
-            directory: The member's state directory.
             nursery: Nursery for the tasks that supervise proxy processes.
             shift_volumes: Context manager that shifts custom volumes to a container's ID map.
         """
         self._shift_volumes = shift_volumes
-        self._directory = directory
+        self._directory = node.directory
+        self._store = node.store
         self._storage = storage
         self._runtime = runtime
         self._nursery = nursery
@@ -383,7 +386,7 @@ class DeviceManager:
         individually.
         """
         paths, pools, nodes = self._paths(instance), self._directory / POOLS, set[str]()
-        idmap = instance.idmap if is_mapped else ()
+        idmap, project = instance.idmap if is_mapped else (), get_project(self._store.view(), instance.project)
         for name, entry in sorted(instance.effective_devices.items(), key=_order):
             if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_present(entry, pools):
                 continue
@@ -393,7 +396,8 @@ class DeviceManager:
                 nodes.add(node)
             volume, shifted = self._volume(instance.project, name, entry, is_mapped)
             kept, nvidia = device_keys(instance.status.volatile, name), is_true(instance.config.get("nvidia.runtime"))
-            yield DeviceContext(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools)
+            beneath = restrictions.allowed_disk_path(project, entry.get("source", ""))
+            yield DeviceContext(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools, beneath)
 
     def _volume(self, project: str, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
         """Return the path of a disk device's custom volume and whether to use an ID-mapped mount.

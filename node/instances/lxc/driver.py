@@ -56,7 +56,7 @@ class LxcDriver:
             await nursery.start(self._runtime.spawner.run)
             self.version, *present = (await self._runtime.spawner.request("version", extensions=_FEATURES)).split()
             self.features = {name: name in present for name in _FEATURES}
-            self.devices = DeviceManager(self._node.directory, self._storage, self._runtime, nursery, shift_volumes)
+            self.devices = DeviceManager(self._node, self._storage, self._runtime, nursery, shift_volumes)
             await self._lxcfs.check()
             task_status.started()
 

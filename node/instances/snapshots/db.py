@@ -26,6 +26,7 @@ from lxdnode.node.instances.records import (
 )
 from lxdnode.node.instances.volatile import split
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects import restrictions
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View, in_batches
 
@@ -99,6 +100,7 @@ def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = Fals
     """
     check_name(name)
     owner, status = _parent_container(tx, container), tx.get(STATUS, container) or Status()
+    restrictions.check_action(tx, owner.project, restrictions.SNAPSHOTS)
     snapshot = Snapshot(
         name=name,
         phase="pending",

@@ -22,6 +22,8 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.profiles import snapshot_keys
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.node import RaftNode
@@ -68,7 +70,7 @@ class Scheduler:
                 await trio.sleep(_MIN_SCAN_INTERVAL)
 
     async def _watch(self, log: RaftNode, task_status: trio.TaskStatus[None]) -> None:
-        async with log.watch(CONTAINERS.name, STATUS.name, PROFILES.name, SNAPSHOTS.name) as changes:
+        async with log.watch(CONTAINERS.name, STATUS.name, PROFILES.name, PROJECTS.name, SNAPSHOTS.name) as changes:
             task_status.started()
             async for _ in changes:
                 self._wake.set()
@@ -89,7 +91,8 @@ class Scheduler:
         return earliest
 
     def _jobs(self, instance: Expanded) -> Iterator[tuple[Job, float]]:
-        yield self._take, _next_due(instance)
+        if self._is_allowed(instance):
+            yield self._take, _next_due(instance)
         if _needs_new_cursor(instance):
             yield self._reset_cursor, 0
         snapshots = self._node.store.view().all(SNAPSHOTS, instance.id)
@@ -97,6 +100,9 @@ class Scheduler:
             snapshot.expires_at for _, snapshot in snapshots if snapshot.expires_at and snapshot.phase == "created"
         )
         yield self._expire, min(dates, default=math.inf)
+
+    def _is_allowed(self, instance: Expanded) -> bool:
+        return restrictions.allows(self._node.store.view(), instance.project, restrictions.SNAPSHOTS)
 
     async def _run_job(self, job: Job, id: str) -> None:
         try:
@@ -159,7 +165,9 @@ class Scheduler:
 
     async def before_start(self, instance: Expanded) -> None:
         """Take the `@startup` snapshot of a container, if it has that schedule. The caller holds its lock."""
-        if not snapshot_keys.has_startup(instance.config.get("snapshots.schedule", "")):
+        if not snapshot_keys.has_startup(instance.config.get("snapshots.schedule", "")) or not self._is_allowed(
+            instance
+        ):
             return
         try:
             await self._node.wait_until_ready()

@@ -1,0 +1,226 @@
+"""Enforce the limits and restrictions of projects on the records that a transaction writes.
+
+The store calls `check_transaction` after every transaction function. It compares records instead of requests, so it
+covers every way in which a configuration can arrive. Rejected: a check in each request handler, as in LXD, where
+restores, imports, copies and shared profiles have each bypassed it.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.images.records import IMAGES
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, expand, overlay
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects import limits, restrictions
+from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, Project, find_project, project_id
+from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
+
+_LIMIT_ERRORS = {
+    "limits.containers": 'Reached maximum number of instances of type "container"',
+    "limits.instances": "Reached maximum number of instances",
+    "limits.networks": "Reached maximum number of networks",
+}
+_SUM_ERROR = 'Reached maximum aggregate value "{value}" for "{limit}"'
+
+
+def check_transaction(tx: Tx) -> None:
+    """Check the writes of a transaction against the projects that they affect.
+
+    Raises:
+        Forbidden: A written object violates a restriction, or makes its project exceed a limit.
+        Invalid: A project's new limits or restrictions conflict with its contents.
+    """
+    _Admission(tx).check()
+
+
+def has_policy(view: View, name: str) -> bool:
+    """Return whether the project `name` has limits or restrictions."""
+    return bool(_policy(find_project(view, name)))
+
+
+def _policy(project: Project | None) -> Config:
+    """Return the limits and restrictions of a project that are in force."""
+    if project is None:
+        return {}
+    prefixes = ("limits.", "restricted") if restrictions.is_restricted(project) else ("limits.",)
+    return {key: value for key, value in project.config.items() if key.startswith(prefixes)}
+
+
+def _without_volatile(config: Config) -> Config:
+    """Drop the `volatile.*` keys. The known ones are all allowed, and those from other servers are never read."""
+    return {key: value for key, value in config.items() if not key.startswith("volatile.")}
+
+
+def _settings(instance: Expanded) -> tuple[Config, Devices]:
+    return _without_volatile(instance.config), instance.devices
+
+
+class _Admission:
+    """The check of one transaction.
+
+    What decides about a written object is read through the transaction, so that a concurrent change causes a conflict.
+    Totals are read without conflict detection, since a large project would not fit into a transaction. They are guarded
+    by the project's record in `ALLOCATION_LOCKS`, which every transaction that increases a total writes.
+    """
+
+    def __init__(self, tx: Tx) -> None:
+        self._tx = tx
+        self._before = tx.peek
+        self._requests: dict[str, Counter[str]] = defaultdict(Counter)
+        """The change of the allocated amounts, by project and limit."""
+        self._new_image_bytes = Counter[str]()
+
+    def check(self) -> None:
+        written: dict[str, list[tuple[str, str]]] = defaultdict(list)
+        for table, group, id in self._tx.written_keys:
+            written[table].append((group, id))
+        containers = dict.fromkeys(id for _group, id in written[CONTAINERS.name])
+        for _group, id in written[PROFILES.name]:
+            containers |= dict.fromkeys(self._check_profile(id))
+        for id in containers:
+            self._check_container(id)
+        for table, check in (
+            (SNAPSHOTS, self._check_snapshot),
+            (VOLUMES, self._check_volume),
+            (IMAGES, self._check_image),
+            (NETWORKS, self._check_network),
+            (PROJECTS, self._check_project),
+        ):
+            for group, id in written[table.name]:
+                check(group, id)
+        for name in sorted({*self._requests, *self._new_image_bytes}):
+            self._check_totals(name)
+
+    def _governed(self, name: str) -> Project | None:
+        """Return the project with this name if it has limits or restrictions."""
+        project = find_project(self._tx, name)
+        return project if _policy(project) else None
+
+    # Written objects
+
+    def _check_profile(self, id: str) -> list[str]:
+        """Check a profile against its own project, and return the IDs of the containers that its change affects."""
+        old, new = self._before.get(PROFILES, id), self._tx.get(PROFILES, id)
+        if new is None or (old and (old.config, old.devices) == (new.config, new.devices)):
+            return []
+        if project := self._governed(new.project):
+            self._restrict_profile(project, new)
+        users = (user.partition(":") for user in self._tx.users(PROFILES.reference(id)))
+        return [user for kind, _, user in users if kind == CONTAINERS.kind]
+
+    def _check_container(self, id: str) -> None:
+        record = self._tx.get(CONTAINERS, id)
+        if record is None or (project := self._governed(record.project)) is None:
+            return
+        previous, new = self._before.get(CONTAINERS, id), expand(self._tx, id)
+        old = expand(self._before, id) if previous and previous.project == project.name else None
+        if old and _settings(old) == _settings(new):
+            return
+        self._restrict_container(project, f'container "{new.name}"', *_settings(new))
+        self._allocate(project, limits.of_container(old) if old else [], limits.of_container(new))
+
+    def _check_snapshot(self, container: str, id: str) -> None:
+        """Check a snapshot that enters a project. One that is already there is checked when it is restored."""
+        owner, snapshot = self._tx.preview().get(CONTAINERS, container), self._tx.get(SNAPSHOTS, id, container)
+        if owner is None or snapshot is None or (project := self._governed(owner.project)) is None:
+            return
+        previous_owner = self._before.get(CONTAINERS, container)
+        if self._before.get(SNAPSHOTS, id, container) and previous_owner and previous_owner.project == project.name:
+            return
+        profiles = [profile for profile_id in snapshot.profiles if (profile := self._tx.get(PROFILES, profile_id))]
+        config, devices = overlay(profiles, _without_volatile(snapshot.config), snapshot.devices)
+        self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', config, devices)
+
+    def _check_volume(self, pool_id: str, id: str) -> None:
+        old, new = self._before.get(VOLUMES, id, pool_id), self._tx.get(VOLUMES, id, pool_id)
+        if new and new.kind == "custom" and (project := self._governed(new.project)):
+            self._allocate(project, [limits.of_volume(old)] if old else [], [limits.of_volume(new)])
+
+    def _check_image(self, group: str, fingerprint: str) -> None:
+        old, new = self._before.get(IMAGES, fingerprint, group), self._tx.get(IMAGES, fingerprint, group)
+        is_added = not (old and old.phase == "created")
+        if new and new.phase == "created" and is_added and (project := self._governed(group or DEFAULT_PROJECT)):
+            self._new_image_bytes[project.name] += new.size
+
+    def _check_network(self, _group: str, id: str) -> None:
+        new = self._tx.get(NETWORKS, id)
+        if new and not self._before.get(NETWORKS, id) and (project := self._governed(DEFAULT_PROJECT)):
+            self._allocate(project, [], [limits.of_network(new.name)])
+
+    def _check_project(self, _group: str, id: str) -> None:
+        """Check the contents of a project whose limits or restrictions have changed."""
+        project = self._tx.get(PROJECTS, id)
+        policy, previous = _policy(project), _policy(self._before.get(PROJECTS, id))
+        if project is None or not policy or policy == previous:
+            return
+        # Writers in a project without limits take no lock, so any concurrent write must cause a conflict.
+        for table in (CONTAINERS, PROFILES, NETWORKS):
+            self._tx.raw_records(table.name, "")
+        for pool_id in self._tx.raw_records(POOLS.name, ""):
+            self._tx.raw_records(VOLUMES.name, pool_id)
+        try:
+            self._check_contents(project)
+        except Forbidden as error:
+            changed = ", ".join(f'"{key}"' for key in sorted({key for key, _ in policy.items() ^ previous.items()}))
+            raise Invalid(f'Conflict detected when changing {changed} in project "{project.name}": {error}') from None
+
+    def _check_contents(self, project: Project) -> None:
+        view, maximums, totals = self._tx.preview(), limits.configured(project), Counter[str]()
+        for _id, profile in view.in_project(PROFILES, project.name):
+            self._restrict_profile(project, profile)
+        for id, container in view.in_project(CONTAINERS, project.name):
+            self._restrict_container(project, f'container "{container.name}"', *_settings(expand(view, id)))
+        for allocation in limits.of_project(view, project.name):
+            if allocation.limit in maximums:
+                totals[allocation.limit] += allocation.require_amount(project)
+        for limit, total in totals.items():
+            if total > maximums[limit]:
+                raise Forbidden(f'"{limit}" is too low: current total is {limits.format_amount(limit, total)}')
+
+    # Restrictions
+
+    def _restrict_profile(self, project: Project, profile: Profile) -> None:
+        if restrictions.is_restricted(project):
+            restrictions.check_config(project, subject := f'profile "{profile.name}"', profile.config)
+            restrictions.check_devices(self._tx, project, subject, profile.devices)
+
+    def _restrict_container(self, project: Project, subject: str, config: Config, devices: Devices) -> None:
+        if restrictions.is_restricted(project):
+            restrictions.check_config(project, subject, config)
+            restrictions.check_isolation(project, subject, config)
+            restrictions.check_devices(self._tx, project, subject, devices)
+
+    # Limits
+
+    def _allocate(self, project: Project, old: Iterable[limits.Allocation], new: Iterable[limits.Allocation]) -> None:
+        """Add the difference between an object's old and new allocations to the project's requests."""
+        before = {allocation.limit: allocation for allocation in old}
+        for allocation in new:
+            previous = before.get(allocation.limit)
+            if allocation.limit in project.config and (previous is None or previous.value != allocation.value):
+                released = previous.amount or 0 if previous else 0
+                self._requests[project.name][allocation.limit] += allocation.require_amount(project) - released
+
+    def _check_totals(self, name: str) -> None:
+        project = self._governed(name)
+        assert project is not None
+        maximums, image_bytes = limits.configured(project), self._new_image_bytes[name]
+        increases = self._requests[name] + Counter({limits.DISK: image_bytes})  # Addition drops what is not positive.
+        if not increases.keys() & maximums.keys():
+            return
+        self._tx.put(ALLOCATION_LOCKS, str(project_id(self._tx, name)), Marker())
+        used = limits.usage(self._before, name)
+        if image_bytes:  # As in LXD, images must fit into the unallocated space, but do not reduce it.
+            used[limits.DISK] += limits.image_usage(self._before, name)
+        for limit, maximum in maximums.items():
+            if increases[limit] and used[limit] + increases[limit] > maximum:
+                value = project.config[limit]
+                problem = _LIMIT_ERRORS.get(limit, _SUM_ERROR).format(value=value, limit=limit)
+                raise Forbidden(
+                    f'{problem} in project "{name}": {limit} is {value}, the usage is '
+                    f"{limits.format_amount(limit, used[limit])}, and the request needs "
+                    f"{limits.format_amount(limit, increases[limit])} more"
+                )

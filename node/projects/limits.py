@@ -1,0 +1,115 @@
+"""Compute how much of each `limits.*` key a project has allocated.
+
+Limits apply to configured values, not to consumption. Objects count while they are being created or deleted.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from lxdnode.drivers.config import format_size, parse_integer, parse_size
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.node.errors import Forbidden
+from lxdnode.node.images.records import IMAGES, image_group
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.projects.records import Project
+from lxdnode.node.storage.records import Volume, custom_volumes
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
+
+DISK = "limits.disk"
+_SUMS = ("limits.cpu", DISK, "limits.memory", "limits.processes")
+LIMITS = ("limits.containers", "limits.instances", "limits.networks", "limits.virtual-machines", *_SUMS)
+_SIZES = (DISK, "limits.memory")
+
+
+@dataclass(frozen=True)
+class Allocation:
+    """What one container, volume or network takes from a limit.
+
+    Attributes:
+        owner: Description of the object, such as `container "web"`.
+        key: The object's key that sets the amount.
+        value: The key's value.
+    """
+
+    owner: str
+    limit: str
+    key: str = ""
+    value: str = "1"
+
+    @property
+    def amount(self) -> int | None:
+        """The amount, or None if it is unlimited, a percentage or a list of CPUs."""
+        try:
+            amount = _parser(self.limit)(self.value)
+        except ValueError:
+            return None
+        return amount if amount > 0 else None
+
+    def require_amount(self, project: Project) -> int:
+        """Return the amount, or raise Forbidden if it cannot be counted against the project's limit."""
+        if (amount := self.amount) is not None:
+            return amount
+        problem = f'has {self.key} "{self.value}"' if self.value else f"has no {self.key}"
+        raise Forbidden(
+            f'Project "{project.name}" has "{self.limit}", but {self.owner} {problem}: set it to a fixed '
+            f"{'size' if self.limit in _SIZES else 'number'} above zero"
+        )
+
+
+def _parser(limit: str) -> Callable[[str], int]:
+    return parse_size if limit in _SIZES else parse_integer
+
+
+def configured(project: Project) -> dict[str, int]:
+    """Return the limits that a project sets, with sizes in bytes."""
+    return {limit: _parser(limit)(project.config[limit]) for limit in LIMITS if limit in project.config}
+
+
+def format_amount(limit: str, amount: int) -> str:
+    """Format an amount of a limit for an error message."""
+    return f"{format_size(amount)} ({amount} bytes)" if limit in _SIZES and amount >= 1000 else str(amount)
+
+
+def of_container(instance: Expanded) -> list[Allocation]:
+    """Return what a container allocates from each limit."""
+    owner = f'container "{instance.name}"'
+    root = next(filter(is_root, instance.devices.values()), {})
+    return [
+        Allocation(owner, "limits.containers"),
+        Allocation(owner, "limits.instances"),
+        Allocation(owner, DISK, 'root disk "size"', root.get("size", "")),
+        *(Allocation(owner, limit, f'"{limit}"', instance.config.get(limit, "")) for limit in _SUMS if limit != DISK),
+    ]
+
+
+def of_volume(volume: Volume) -> Allocation:
+    """Return what a custom volume allocates."""
+    return Allocation(f'custom volume "{volume.name}"', DISK, '"size"', volume.config.get("size", ""))
+
+
+def of_network(name: str) -> Allocation:
+    """Return what a managed network allocates."""
+    return Allocation(f'network "{name}"', "limits.networks")
+
+
+def of_project(view: View, project: str) -> Iterator[Allocation]:
+    """Yield all allocations of a project, without reading the objects of other projects."""
+    for id, _container in view.in_project(CONTAINERS, project):
+        yield from of_container(expand(view, id))
+    yield from (of_volume(volume) for _pool, volume in custom_volumes(view, project))
+    if project == DEFAULT_PROJECT:
+        yield from (of_network(network.name) for _id, network in view.all(NETWORKS))
+
+
+def usage(view: View, project: str) -> dict[str, int]:
+    """Return the allocated amount of every limit. Objects without a fixed amount are left out."""
+    totals = dict.fromkeys(LIMITS, 0)
+    for allocation in of_project(view, project):
+        totals[allocation.limit] += allocation.amount or 0
+    return totals
+
+
+def image_usage(view: View, project: str) -> int:
+    """Return the total size of a project's images in bytes."""
+    return sum(image.size for _id, image in view.all(IMAGES, image_group(project)) if image.phase == "created")

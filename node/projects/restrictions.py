@@ -1,0 +1,339 @@
+"""Decide what a restricted project may use: configuration keys, devices, networks and actions.
+
+Every container key, device type and device key is declared here, and whatever is not declared is forbidden. Errors
+start with LXD's messages.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from lxdnode.drivers.config import Key, Table, is_false, is_true
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.nic.device import expand_network
+from lxdnode.drivers.linux.idmap import parse_raw
+from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
+from lxdnode.node.errors import Forbidden
+from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges, split_list
+from lxdnode.node.projects.records import Project, find_project
+from lxdnode.node.store.tables import View
+
+LOWLEVEL, _VM_LOWLEVEL = "restricted.containers.lowlevel", "restricted.virtual-machines.lowlevel"
+_PRIVILEGE, _INTERCEPTION = "restricted.containers.privilege", "restricted.containers.interception"
+_NIC, _NETWORKS = "restricted.devices.nic", "restricted.networks.access"
+_DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
+_ISOLATED = "security.idmap.isolated"
+BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
+
+Device = Mapping[str, str]
+
+
+class _Violation(Exception):
+    """A restriction forbids a key or device. The arguments are the reason and the restriction's key."""
+
+
+def is_restricted(project: Project) -> bool:
+    """Return whether a project's `restricted.*` keys are in force."""
+    return is_true(project.config.get("restricted"))
+
+
+def _setting(project: Project, restriction: str) -> str:
+    return PROJECT_KEYS.value(project.config, restriction)
+
+
+def _blocks(project: Project, restriction: str) -> bool:
+    return is_restricted(project) and _setting(project, restriction) == "block"
+
+
+def _cite(project: Project, restriction: str) -> str:
+    """Return the end of an error message, which names the restriction and its value."""
+    return f'({restriction} is "{_setting(project, restriction)}")'
+
+
+# Actions
+
+_ACTION_ERRORS = {
+    BACKUPS: 'Project "{}" doesn\'t allow for backup creation',
+    SNAPSHOTS: 'Project "{}" doesn\'t allow for snapshot creation',
+    TARGET: "This project doesn't allow cluster member targeting",
+    # Restoring a checkpoint runs its contents with the privileges of the host's root user.
+    LOWLEVEL: 'Project "{}" doesn\'t allow receiving the runtime state of a container. Stop the container first',
+}
+
+
+def allows(view: View, name: str, restriction: str) -> bool:
+    """Return whether the project `name` allows an action: BACKUPS, SNAPSHOTS, TARGET or LOWLEVEL."""
+    project = find_project(view, name)
+    return project is None or not _blocks(project, restriction)
+
+
+def check_action(view: View, name: str, restriction: str) -> None:
+    """Raise Forbidden unless the project `name` allows an action (see `allows`)."""
+    if not allows(view, name, restriction):
+        raise Forbidden(f'{_ACTION_ERRORS[restriction].format(name)} ({restriction} is "block")')
+
+
+# Configuration keys
+
+
+def _always(project: Project, value: str) -> bool:
+    return True
+
+
+@dataclass(frozen=True)
+class _KeyRule:
+    """When a restricted project may use a container key.
+
+    Attributes:
+        restriction: The project key that must be `allow`, or "" if the key is always allowed.
+        applies: Returns whether the restriction applies to a value.
+        reason: LXD's reason for refusing a value, or "" for a low-level key.
+    """
+
+    restriction: str = ""
+    applies: Callable[[Project, str], bool] = _always
+    reason: str = ""
+
+
+def _if_true(project: Project, value: str) -> bool:
+    return is_true(value)
+
+
+def _if_false(project: Project, value: str) -> bool:
+    return is_false(value)
+
+
+def _maps_other_ids(project: Project, value: str) -> bool:
+    """Return whether `raw.idmap` maps host IDs outside `restricted.idmap.uid` and `restricted.idmap.gid`."""
+    try:
+        entries = parse_raw(value)
+    except ValueError:
+        return True
+    return not all(
+        any(
+            entry.Hostid in allowed and entry.Hostid + entry.Maprange - 1 in allowed
+            for allowed in parse_id_ranges(_setting(project, f"restricted.idmap.{kind}"))
+        )
+        for entry in entries
+        for kind, is_mapped in (("uid", entry.Isuid), ("gid", entry.Isgid))
+        if is_mapped
+    )
+
+
+def _declare(rule: _KeyRule, names: str) -> dict[str, _KeyRule]:
+    return dict.fromkeys(names.split(), rule)
+
+
+_LOWLEVEL_RULE = _KeyRule(LOWLEVEL)
+KEY_RULES = {
+    **_declare(
+        _KeyRule(),
+        """
+        boot.autostart boot.autostart.delay boot.autostart.priority boot.stop.priority
+        cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
+        limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
+        limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
+        linux.sysctl.net.* linux.sysctl.fs.mqueue.* linux.sysctl.kernel.domainname linux.sysctl.kernel.msgmax
+        linux.sysctl.kernel.msgmnb linux.sysctl.kernel.msgmni linux.sysctl.kernel.sem
+        linux.sysctl.kernel.shm_rmid_forced linux.sysctl.kernel.shmall linux.sysctl.kernel.shmmax
+        linux.sysctl.kernel.shmmni
+        migration.incremental.memory migration.incremental.memory.goal migration.incremental.memory.iterations
+        security.devlxd security.idmap.isolated security.protection.delete
+        security.syscalls.deny_compat security.syscalls.blacklist_compat
+        snapshots.expiry snapshots.pattern snapshots.schedule snapshots.schedule.stopped
+        agent.nic_config boot.debug_edk2 migration.stateful security.agent.metrics security.csm security.secureboot
+        security.sev security.sev.*
+        """,
+    ),
+    # The server computes the ID maps whatever a client sends, and never reads `apply_quota` and `host_name`.
+    **_declare(
+        _KeyRule(),
+        """
+        volatile.apply_quota volatile.apply_template volatile.base_image volatile.cloud-init.instance-id
+        volatile.idmap.base volatile.idmap.next volatile.last_state.idmap volatile.last_state.power
+        volatile.*.host_name volatile.*.hwaddr volatile.*.name
+        """,
+    ),
+    **{f"limits.kernel.{name}": _KeyRule() for name in HARMLESS_RLIMITS},
+    # `backups/import_policy.py` explains the keys that LXD 5.0 does not count as low-level.
+    **_declare(
+        _LOWLEVEL_RULE,
+        """
+        boot.host_shutdown_timeout limits.kernel.* linux.kernel_modules raw.apparmor raw.lxc raw.seccomp
+        security.idmap.base security.idmap.size
+        security.syscalls.allow security.syscalls.deny security.syscalls.blacklist security.syscalls.whitelist
+        """,
+    ),
+    **_declare(_KeyRule(LOWLEVEL, _if_true), "nvidia.runtime security.devlxd.images"),
+    **_declare(_KeyRule(LOWLEVEL, _if_false), "security.syscalls.deny_default security.syscalls.blacklist_default"),
+    **_declare(_KeyRule(_VM_LOWLEVEL), "limits.memory.hugepages raw.qemu raw.qemu.conf"),
+    **_declare(
+        _KeyRule(_INTERCEPTION, _if_true, "Container syscall interception is forbidden"),
+        """
+        security.syscalls.intercept.bpf security.syscalls.intercept.bpf.devices security.syscalls.intercept.mknod
+        security.syscalls.intercept.mount security.syscalls.intercept.setxattr
+        """,
+    ),
+    "raw.idmap": _KeyRule(LOWLEVEL, _maps_other_ids),
+    "security.nesting": _KeyRule("restricted.containers.nesting", _if_true, "Container nesting is forbidden"),
+    "security.privileged": _KeyRule(_PRIVILEGE, _if_true, "Privileged containers are forbidden"),
+}
+"""The rule for each container key, under the name that declares the key. Other keys count as low-level."""
+_DECLARED_KEYS = Table("", map(Key, KEY_RULES))
+
+
+def check_config(project: Project, subject: str, config: Mapping[str, str]) -> None:
+    """Raise Forbidden if a restricted project may not use a configuration.
+
+    Args:
+        subject: The owner of the configuration, such as `container "web"`.
+    """
+    owner = f'{subject} of project "{project.name}"'
+    for key, value in sorted(config.items()):
+        rule = KEY_RULES[declared.name] if (declared := _DECLARED_KEYS.find(key)) else _LOWLEVEL_RULE
+        if not rule.restriction or _setting(project, rule.restriction) in ("allow", "full"):
+            continue
+        if not rule.applies(project, value):
+            continue
+        cited = _cite(project, rule.restriction)
+        if rule.reason:
+            raise Forbidden(f'Invalid value "{value}" for config "{key}" on {owner}: {rule.reason} {cited}')
+        if key == "raw.idmap":
+            cited += ". It may map only the host IDs in restricted.idmap.uid and restricted.idmap.gid"
+        raise Forbidden(f'Use of low-level config "{key}" on {owner} is forbidden {cited}')
+
+
+def check_isolation(project: Project, subject: str, expanded_config: Mapping[str, str]) -> None:
+    """Raise Forbidden if a restricted project requires an isolated ID map, and a container does not ask for one."""
+    if _setting(project, _PRIVILEGE) == "isolated" and not is_true(expanded_config.get(_ISOLATED)):
+        raise Forbidden(
+            f'Non-isolated containers are forbidden {_cite(project, _PRIVILEGE)}: set "{_ISOLATED}" to true on '
+            f'{subject} of project "{project.name}", or in its profile'
+        )
+
+
+# Devices
+
+
+def allows_network(view: View, project: Project, name: str) -> bool:
+    """Return whether a project can see and use a managed network or a host interface."""
+    if not is_restricted(project):
+        return True
+    mode, listed = _setting(project, _NIC), split_list(_setting(project, _NETWORKS))
+    is_usable = mode == "allow" or (mode == "managed" and view.find(NETWORKS.kind, name) is not None)
+    return is_usable and (not listed or name in listed)
+
+
+def allowed_disk_path(project: Project, source: str) -> Path | None:
+    """Return the directory of `restricted.devices.disk.paths` that contains a disk's source, or None.
+
+    Of nested directories the outermost is returned, because a container could replace an inner one with a symlink.
+    """
+    path = Path(source)
+    if not is_restricted(project) or ".." in path.parts:
+        return None
+    directories = map(Path, split_list(_setting(project, _DISK_PATHS)))
+    return min(filter(path.is_relative_to, directories), key=lambda directory: len(directory.parts), default=None)
+
+
+def _check_nic(view: View, project: Project, device: Device) -> None:
+    nic, mode = expand_network(device), _setting(project, _NIC)
+    parent = nic.get("parent", "")
+    if mode == "block":
+        raise _Violation("Network devices are forbidden", _NIC)
+    if mode == "managed" and (nic.get("nictype") != "bridged" or view.find(NETWORKS.kind, parent) is None):
+        raise _Violation("Only managed network devices are allowed", _NIC)
+    if parent and not allows_network(view, project, parent):
+        raise _Violation("Network not allowed in project", _NETWORKS)
+
+
+def _check_disk(view: View, project: Project, disk: Device) -> None:
+    mode = _setting(project, _DISK)
+    if is_root(disk):
+        return
+    if mode == "block":
+        raise _Violation("Disk devices are forbidden", _DISK)
+    if disk.get("pool"):
+        return
+    if mode == "managed":
+        raise _Violation("Attaching disks not backed by a pool is forbidden", _DISK)
+    if _setting(project, _DISK_PATHS) and not allowed_disk_path(project, source := disk.get("source", "")):
+        raise _Violation(f'Disk source path "{source}" not allowed', _DISK_PATHS)
+
+
+@dataclass(frozen=True)
+class _DeviceRule:
+    """When a restricted project may use a device type.
+
+    Attributes:
+        restriction: The project key that governs the type. With `allow`, all device keys can be used.
+        check: Raises _Violation for a forbidden device.
+        managed_keys: The device keys that can be used with `managed`.
+        host_keys: The device keys that require `allow`. They are listed so that a test can find undeclared ones.
+    """
+
+    restriction: str
+    check: Callable[[View, Project, Device], None]
+    managed_keys: frozenset[str] = frozenset()
+    host_keys: frozenset[str] = frozenset()
+
+
+def _all_or_nothing(device_type: str, label: str) -> _DeviceRule:
+    restriction = f"restricted.devices.{device_type}"
+
+    def check(view: View, project: Project, device: Device) -> None:
+        if _blocks(project, restriction):
+            raise _Violation(f"{label} devices are forbidden", restriction)
+
+    return _DeviceRule(restriction, check)
+
+
+_NIC_KEYS = """
+    boot.priority hwaddr ipv4.address ipv6.address limits.egress limits.ingress limits.max mtu name network nictype
+    parent security.ipv4_filtering security.ipv6_filtering security.mac_filtering
+"""
+_DISK_KEYS = """
+    boot.priority io.bus io.cache limits.max limits.read limits.write optional path pool propagation readonly recursive
+    required size size.state source
+"""
+DEVICE_RULES = {
+    "none": None,
+    "disk": _DeviceRule(_DISK, _check_disk, frozenset(_DISK_KEYS.split())),
+    # Firewalls trust interfaces by name, and a VLAN or a MAAS subnet is outside the managed network.
+    "nic": _DeviceRule(
+        _NIC,
+        _check_nic,
+        frozenset(_NIC_KEYS.split()),
+        frozenset({"host_name", "vlan", "maas.subnet.ipv4", "maas.subnet.ipv6"}),
+    ),
+    "gpu": _all_or_nothing("gpu", "GPU"),
+    "infiniband": _all_or_nothing("infiniband", "Infiniband"),
+    "proxy": _all_or_nothing("proxy", "Proxy"),
+    "unix-block": _all_or_nothing("unix-block", "Unix block"),
+    "unix-char": _all_or_nothing("unix-char", "Unix character"),
+    "usb": _all_or_nothing("usb", "USB"),
+}
+"""The rule for each device type, or None if the type is always allowed."""
+
+
+def check_devices(view: View, project: Project, subject: str, devices: Mapping[str, Device]) -> None:
+    """Raise Forbidden if a restricted project may not use one of the devices of `subject`."""
+    for name, device in sorted(devices.items()):
+        prefix = f'Invalid device "{name}" on {subject} of project "{project.name}"'
+        if device.get("type") not in DEVICE_RULES:
+            raise Forbidden(f"{prefix}: a restricted project cannot use this type of device")
+        try:
+            if rule := DEVICE_RULES[device["type"]]:
+                _check_device(view, project, rule, device)
+        except _Violation as violation:
+            reason, restriction = violation.args
+            raise Forbidden(f"{prefix}: {reason} {_cite(project, restriction)}") from None
+
+
+def _check_device(view: View, project: Project, rule: _DeviceRule, device: Device) -> None:
+    rule.check(view, project, device)
+    if _setting(project, rule.restriction) != "allow":
+        for key in sorted(device.keys() - rule.managed_keys - {"type"}):
+            if not key.startswith("user."):
+                raise _Violation(f'Use of "{key}" is forbidden', rule.restriction)

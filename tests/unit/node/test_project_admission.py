@@ -1,0 +1,225 @@
+"""The check of project limits and restrictions on transactions, and the declarations that it relies on."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.networks.records import NETWORKS, Network
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.projects import admission, restrictions
+from lxdnode.node.projects import db as project_db
+from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
+from lxdnode.node.projects.records import SCHEMA_VERSION, Project
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.fsm.state import apply
+from lxdnode.raft.fsm.transaction import Conflict
+from tests.harness.fakes.container_db import HOST, ROOT, ContainerDatabase
+
+RESTRICTED = {"restricted": "true"}
+MANAGED_NIC = {"type": "nic", "network": "lxdbr0"}
+HOST_DISK = {"type": "disk", "path": "/mnt"}
+DISK_PATHS = {"restricted.devices.disk": "allow", "restricted.devices.disk.paths": "/srv/a, /srv/b/"}
+
+
+class Database(ContainerDatabase):
+    """A database that enforces projects, with the network `lxdbr0` and the project `p`."""
+
+    def __init__(self, config: dict[str, str]) -> None:
+        super().__init__()
+
+        def prepare(tx: Tx) -> None:
+            tx.level = SCHEMA_VERSION
+            tx.put(NETWORKS, "n1", Network(name="lxdbr0"))
+            tx.register_name(NETWORKS.kind, "lxdbr0", "n1")
+            project_db.create(tx, "p", "", config)
+            profile_db.replace(tx, "p", "default", "", {}, ROOT)
+
+        self.transact(prepare)
+
+    def transact(self, rule: Callable[[Tx], Any]) -> Any:
+        return super().transact(lambda tx: (rule(tx), admission.check_transaction(tx))[0])
+
+    def prepared(self, func: Callable[[Tx], object]) -> Tx:
+        """Return a checked transaction that has not been committed."""
+        func(tx := Tx(self.state))
+        admission.check_transaction(tx)
+        return tx
+
+
+def creation(name: str, project: str = "p", **fields: Any) -> Callable[[Tx], object]:
+    return lambda tx: instance_db.reserve(
+        tx, name, instance_db.ContainerSpec(name, project=project, **fields), HOST, ""
+    )
+
+
+def test_every_container_key_is_declared() -> None:
+    assert [key.name for key in CONTAINER_KEYS if key.name not in restrictions.KEY_RULES] == []
+    assert all(PROJECT_KEYS.find(rule.restriction) for rule in restrictions.KEY_RULES.values() if rule.restriction)
+
+
+def test_no_volatile_key_needs_a_restriction() -> None:
+    """The admission check skips `volatile.*`. A dangerous key must be protected in `instances/volatile.py`."""
+    assert not any(rule.restriction for key, rule in restrictions.KEY_RULES.items() if key.startswith("volatile."))
+
+
+def test_every_device_type_and_key_is_declared() -> None:
+    assert restrictions.DEVICE_RULES.keys() == DEVICE_TYPES.keys()
+    for name, rule in restrictions.DEVICE_RULES.items():
+        if rule is not None:
+            key = PROJECT_KEYS.find(rule.restriction)
+            assert key is not None
+            if "managed" in key.choices:
+                assert rule.managed_keys | rule.host_keys == {key.name for key in DEVICE_TYPES[name].keys}
+
+
+def test_undeclared_keys_and_devices_are_forbidden() -> None:
+    project, view = Project(name="p", config=RESTRICTED), Database({}).view
+    with pytest.raises(Forbidden, match='"security.future" .* forbidden'):
+        restrictions.check_config(project, "c", {"security.future": "1"})
+    for device in ({"type": "future"}, ROOT["root"] | {"raw.mount.options": "suid"}):
+        with pytest.raises(Forbidden, match='Invalid device "d"'):
+            restrictions.check_devices(view, project, "c", {"d": device})
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "restriction"),
+    [
+        ("security.privileged", "YES", "privilege"),
+        ("security.nesting", "1", "nesting"),
+        ("raw.lxc", "lxc.cap.drop=", "lowlevel"),
+        ("raw.idmap", "both 0 0", "lowlevel"),
+        ("linux.kernel_modules", "dummy", "lowlevel"),
+        ("security.idmap.base", "0", "lowlevel"),
+        ("security.syscalls.deny_default", "off", "lowlevel"),
+        ("limits.kernel.rtprio", "99", "lowlevel"),
+        ("nvidia.runtime", "true", "lowlevel"),
+    ],
+)
+def test_forbidden_key_is_named_with_its_restriction(key: str, value: str, restriction: str) -> None:
+    with pytest.raises(
+        Forbidden, match=rf'"{key}" on container "c" of project "p".*restricted.containers.{restriction}'
+    ):
+        Database(RESTRICTED).transact(creation("c", config={key: value}))
+    for config in (RESTRICTED | {f"restricted.containers.{restriction}": "allow"}, {"restricted": "false"}):
+        Database(config).transact(creation("c", config={key: value}))
+
+
+@pytest.mark.parametrize(
+    ("config", "device", "message"),
+    [
+        ({}, MANAGED_NIC, ""),
+        ({}, {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}, ""),
+        ({}, {"type": "nic", "nictype": "physical", "parent": "lxdbr0"}, "Only managed"),
+        ({}, {"type": "nic", "network": "br-host"}, "Only managed"),
+        ({}, MANAGED_NIC | {"host_name": "eth1"}, '"host_name" is forbidden .restricted.devices.nic is "managed"'),
+        ({}, MANAGED_NIC | {"vlan": "7"}, '"vlan" is forbidden'),
+        ({"restricted.networks.access": "other"}, MANAGED_NIC, "restricted.networks.access"),
+        ({"restricted.devices.nic": "block"}, MANAGED_NIC, "Network devices are forbidden"),
+        ({"restricted.devices.nic": "allow"}, {"type": "nic", "nictype": "p2p", "host_name": "veth1"}, ""),
+        ({}, HOST_DISK | {"source": "/etc"}, "not backed by a pool"),
+        ({}, HOST_DISK | {"source": "data", "pool": "default"}, ""),
+        ({"restricted.devices.disk": "block"}, HOST_DISK | {"source": "data", "pool": "default"}, "Disk devices are"),
+        (DISK_PATHS, HOST_DISK | {"source": "data", "pool": "default"}, ""),
+        (DISK_PATHS, HOST_DISK | {"source": "/srv/b/x"}, ""),
+        (DISK_PATHS, HOST_DISK | {"source": "/srv/ab"}, "restricted.devices.disk.paths"),
+        (DISK_PATHS, HOST_DISK | {"source": "/srv/a/../../etc"}, "not allowed"),
+        (DISK_PATHS, HOST_DISK | {"source": "srv/a"}, "not allowed"),
+        ({}, {"type": "proxy", "listen": "tcp:0.0.0.0:80", "connect": "tcp:127.0.0.1:80"}, "restricted.devices.proxy"),
+        ({}, {"type": "unix-char", "path": "/dev/null"}, "restricted.devices.unix-char"),
+        ({"restricted.devices.unix-char": "allow"}, {"type": "unix-char", "path": "/dev/null"}, ""),
+        ({}, {"type": "none"}, ""),
+    ],
+)
+def test_device_restrictions(config: dict[str, str], device: dict[str, str], message: str) -> None:
+    database = Database(RESTRICTED | config)
+    if message:
+        with pytest.raises(Forbidden, match=message):
+            database.transact(creation("c", devices={"d": device}))
+    else:
+        database.transact(creation("c", devices={"d": device}))
+
+
+def test_raw_idmap_is_confined_to_the_listed_ids() -> None:
+    database = Database(RESTRICTED | {"restricted.idmap.uid": "1000-1009", "restricted.idmap.gid": "1000"})
+    database.create("c", project="p", config={"raw.idmap": "both 1000 1000\nuid 1001-1009 1-9"})
+    for mapping in ("both 1001 1", "uid 1005-1010 5-10", "gid 0 0"):
+        with pytest.raises(Forbidden, match="restricted.idmap.uid"):
+            database.update("c", config={"raw.idmap": mapping})
+
+
+def test_isolation_is_required_even_if_the_key_is_absent() -> None:
+    database = Database(RESTRICTED | {"restricted.containers.privilege": "isolated"})
+    database.create("c", project="p", config={"security.idmap.isolated": "true"})
+    with pytest.raises(Forbidden, match="Non-isolated containers are forbidden"):
+        database.update("c", config={})
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("limits.cpu", "0-1"),
+        ("limits.memory", "10%"),
+        ("limits.memory", ""),
+        ("limits.processes", "-1"),
+        ("limits.cpu", "0"),
+    ],
+)
+def test_container_needs_a_fixed_amount_of_a_limited_resource(key: str, value: str) -> None:
+    with pytest.raises(Forbidden, match=f'has "{key}", but container "c" has'):
+        Database({key: "100"}).transact(creation("c", config={key: value}))
+
+
+def test_network_limit_counts_the_networks_of_the_default_project() -> None:
+    database = Database({})
+    with pytest.raises(Invalid, match='"limits.networks" is too low: current total is 1'):
+        database.transact(lambda tx: project_db.replace(tx, "default", "", {"limits.networks": "0"}))
+    database.transact(lambda tx: project_db.replace(tx, "default", "", {"limits.networks": "1"}))
+    with pytest.raises(Forbidden, match="Reached maximum number of networks"):
+        database.transact(lambda tx: tx.put(NETWORKS, "n2", Network(name="second")))
+
+
+def _resize(name: str) -> Callable[[Tx], object]:
+    return lambda tx: instance_db.update(tx, name, HOST, config={"limits.cpu": "2"}, devices={}, profiles=["default"])
+
+
+def _limit(tx: Tx) -> None:
+    project_db.replace(tx, "p", "", {"limits.cpu": "2"} | dict.fromkeys(FEATURES, "true"))
+
+
+@pytest.mark.parametrize(
+    ("config", "first", "second"),
+    [
+        ({"limits.cpu": "3"}, _resize("a"), _resize("b")),
+        ({"limits.cpu": "3"}, _resize("a"), creation("c", config={"limits.cpu": "1"})),
+        ({}, _resize("a"), _limit),
+        ({}, _limit, _resize("a")),
+    ],
+)
+def test_concurrent_changes_that_together_exceed_a_limit_conflict(
+    config: dict[str, str], first: Callable[[Tx], object], second: Callable[[Tx], object]
+) -> None:
+    database = Database(config)
+    for name in "ab":
+        database.create(name, project="p", config={"limits.cpu": "1"})
+    changes = [database.prepared(func).transaction("test", "TEST", 1) for func in (first, second)]
+    state = apply(database.state, database.state.index + 1, changes).state
+    assert [isinstance(state.outcome(change.id), Conflict) for change in changes] == [False, True]
+
+
+@pytest.mark.parametrize(("config", "expected"), [({}, {"new"}), ({"limits.instances": "9"}, {"new", "own"})])
+def test_check_reads_only_the_containers_of_a_limited_project(
+    monkeypatch: pytest.MonkeyPatch, config: dict[str, str], expected: set[str]
+) -> None:
+    database, decode, read = Database(config), CONTAINERS.decode, set()
+    database.create("own", project="p")
+    database.create("foreign")
+    creation("new")(tx := Tx(database.state))
+    monkeypatch.setattr(CONTAINERS, "decode", lambda *args: read.add(args[2]) or decode(*args))
+    admission.check_transaction(tx)
+    assert read == expected
