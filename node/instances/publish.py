@@ -73,7 +73,9 @@ async def publish(
         if not snapshot:
             readable(node, id)
         instance = _find(node.store.view(), id, snapshot)
-        compressor = source.compressor or node.settings.in_project(wanted.project, "images.compression_algorithm")
+        # A project without `features.images` publishes into the default project, but still has its own setting.
+        project = source.project if wanted.project == DEFAULT_PROJECT else wanted.project
+        compressor = source.compressor or node.settings.in_project(project, "images.compression_algorithm")
         shifted = decode(instance.status.volatile.get(_DISK_IDMAP_KEY, ""))
         try:
             async with storage.mounted(instance.container.pool, instance.qualified_name) as volume:

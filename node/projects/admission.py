@@ -75,8 +75,8 @@ class _Admission:
 
     def check(self) -> None:
         written: dict[str, list[tuple[str, str]]] = defaultdict(list)
-        for table, group, id in self._tx.written_keys:
-            written[table].append((group, id))
+        for table_name, group, id in self._tx.written_keys:
+            written[table_name].append((group, id))
         containers = dict.fromkeys(id for _group, id in written[CONTAINERS.name])
         for _group, id in written[PROFILES.name]:
             containers |= dict.fromkeys(self._check_profile(id))

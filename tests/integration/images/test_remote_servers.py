@@ -8,7 +8,7 @@ import pytest
 
 from scripts import busybox
 from tests.harness.chaos.preload_faults import PreloadFaults, build
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.images import (
     CONTAINERS,
     IMAGES,
@@ -18,6 +18,7 @@ from tests.harness.images import (
     with_cleanup,
 )
 from tests.harness.namespaces import run
+from tests.harness.projects import temporary_project
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE, host_of
 
 
@@ -267,3 +268,26 @@ def test_image_server_crash_during_download_leaves_nothing(other: Daemon, member
     other.start().wait_ready()
     member.post(CONTAINERS, {"name": "fallen", "source": source(other, alias="big")})
     assert member.get(IMAGES) == [f"{IMAGES}/{fingerprint}"]
+
+
+@pytest.mark.extension("projects_images_auto_update")
+@pytest.mark.extension("projects_images_remote_cache_expiry")
+def test_project_overrides_auto_update_and_cache_expiry(other: Daemon, member: Daemon, clock: PreloadFaults) -> None:
+    old, images = upload(other, unique_image(1), "edge", public="true"), f"{IMAGES}?project=p"
+    with temporary_project(member, "p", {"images.auto_update_cached": "false", "images.auto_update_interval": "0"}):
+        for project in ("default", "p"):
+            member.post(f"{CONTAINERS}?project={project}", {"name": "one", "source": source(other, alias="edge")})
+        assert not member.get(f"{IMAGES}/{old}?project=p")["auto_update"]
+        member.patch(f"{IMAGES}/{old}?project=p", {"auto_update": True})
+        new = upload(other, unique_image(2), public="true")
+        other.patch(f"{IMAGES}/aliases/edge", {"target": new})
+        member.patch("/1.0/projects/p", {"config": {"images.auto_update_interval": "1"}})
+        within(scaled_timeout(30), "the image is updated", lambda: member.get(images) == [f"{IMAGES}/{new}?project=p"])
+        assert member.get(IMAGES) == [f"{IMAGES}/{old}"]
+        clock.set_clock(2 * 86400)
+        try:
+            member.patch("/1.0/projects/p", {"config": {"images.remote_cache_expiry": "1"}})
+            within(scaled_timeout(30), "the cached image has expired", lambda: not member.get(images))
+        finally:
+            clock.set_clock(0)
+        assert len(member.get(IMAGES)) == 1

@@ -1,6 +1,5 @@
 """Project limits in a cluster, and the usage that the API reports."""
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -106,7 +105,7 @@ def test_images_together_must_fit_into_the_disk_limit(cluster: Cluster) -> None:
         member.call("POST", "/1.0/images?project=p", first)
         with pytest.raises(ApiError, match=f"the usage is .*{len(first)}.*needs .*{len(second)}"):
             member.call("POST", "/1.0/images?project=p", second)
-        assert len(os.listdir(member.directory / "images")) == 1
+        assert len(list((member.directory / "images").iterdir())) == 1
 
 
 @pytest.mark.extension("usedby_consistency")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.images.architectures import host_architectures
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.projects import INHERITS_ALL, SHARED_IMAGES, create, lxc, read_note, temporary_project
 
@@ -29,7 +30,7 @@ def configure(server: Daemon, config: dict[str, str]) -> None:
 
 def migration(config: dict[str, str], **source: object) -> dict[str, object]:
     """Return the request with which a client starts to push a container."""
-    fields = {"name": "c1", "architecture": "x86_64", "config": config}
+    fields: dict[str, object] = {"name": "c1", "architecture": host_architectures()[0], "config": config}
     return fields | {"source": {"type": "migration", "mode": "push", **source}}
 
 

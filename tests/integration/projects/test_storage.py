@@ -4,7 +4,15 @@ import pytest
 
 from tests.harness.daemons import Daemon, scaled_timeout
 from tests.harness.pools import temporary_pool
-from tests.harness.projects import create, delete_containers, lxc, read_note, temporary_project, write_note
+from tests.harness.projects import (
+    SHARED_IMAGES,
+    create,
+    delete_containers,
+    lxc,
+    read_note,
+    temporary_project,
+    write_note,
+)
 
 DRIVERS = ["dir", "btrfs", pytest.param("lvm", marks=pytest.mark.lab), pytest.param("zfs", marks=pytest.mark.lab)]
 
@@ -55,3 +63,16 @@ def test_orphans_are_adopted_into_their_project(server: Daemon) -> None:
             "/1.0/storage-pools/default/volumes/custom/data?project=lost",
         ]
     assert not list(pool.glob("*/lost_*"))
+
+
+@pytest.mark.extension("projects_compression")
+def test_project_overrides_the_compression_algorithms(server: Daemon, fingerprint: str) -> None:
+    config = {"backups.compression_algorithm": "gzip", "images.compression_algorithm": "bzip2"}
+    with temporary_project(server, "p", SHARED_IMAGES | config):
+        create(server, "p", "c1", fingerprint)
+        server.post("/1.0/instances/c1/backups?project=p", {"name": "b"})
+        assert server.request("GET", "/1.0/instances/c1/backups/b/export?project=p")[2].startswith(b"\x1f\x8b")
+        published = server.post("/1.0/images?project=p", {"source": {"type": "container", "name": "c1"}})
+        url = f"/1.0/images/{published['metadata']['fingerprint']}"
+        assert server.request("GET", f"{url}/export")[2].startswith(b"BZh")
+        server.delete(url)

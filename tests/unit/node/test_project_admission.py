@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -43,7 +44,11 @@ class Database(ContainerDatabase):
         self.transact(prepare)
 
     def transact(self, rule: Callable[[Tx], Any]) -> Any:
-        return super().transact(lambda tx: (rule(tx), admission.check_transaction(tx))[0])
+        def checked(tx: Tx) -> None:
+            rule(tx)
+            admission.check_transaction(tx)
+
+        super().transact(checked)
 
     def prepared(self, func: Callable[[Tx], object]) -> Tx:
         """Return a checked transaction that has not been committed."""
@@ -216,10 +221,10 @@ def test_concurrent_changes_that_together_exceed_a_limit_conflict(
 def test_check_reads_only_the_containers_of_a_limited_project(
     monkeypatch: pytest.MonkeyPatch, config: dict[str, str], expected: set[str]
 ) -> None:
-    database, decode, read = Database(config), CONTAINERS.decode, set()
+    database, decode = Database(config), Mock(wraps=CONTAINERS.decode)
     database.create("own", project="p")
     database.create("foreign")
     creation("new")(tx := Tx(database.state))
-    monkeypatch.setattr(CONTAINERS, "decode", lambda *args: read.add(args[2]) or decode(*args))
+    monkeypatch.setattr(CONTAINERS, "decode", decode)
     admission.check_transaction(tx)
-    assert read == expected
+    assert {call.args[2] for call in decode.call_args_list} == expected
