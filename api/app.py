@@ -14,7 +14,7 @@ from quart_trio.wrappers import TrioResponse
 from werkzeug.exceptions import HTTPException, InternalServerError, MethodNotAllowed, NotFound
 from werkzeug.routing import WebsocketMismatch
 
-from lxdnode.api import responses, routes
+from lxdnode.api import permissions, responses, routes
 from lxdnode.api.auth import RequestLimiter, authorize
 from lxdnode.api.forward import Forward, OnOtherMember, forward, relay
 from lxdnode.api.member_connections import ConnectionPool
@@ -172,7 +172,10 @@ async def _admit(incoming: BaseRequestWebsocket) -> Response | None:
         return response
     if request.headers.get("content-type", "").startswith(_FORM) and body_length(request.headers) in _FORM_SIZES:
         request.form = form(await request.body()) or {}
-    if route.needs_project:
+    await permissions.confirm_forwarded(request)
+    if request.caller.trusted and not request.caller.is_admin:
+        await permissions.check_restricted(route.permission, request)
+    elif route.needs_project:
         await request.check_project()
     if route.websocket:
         request.socket = Socket(websocket_ctx.websocket)

@@ -28,7 +28,11 @@ ORIGIN_HEADER = "x-lxd-node-page"
 """Header with the origin of a forwarded cross-site browser request."""
 CLIENT_HEADER = "x-lxd-node-client"
 """Header with the user name, protocol and address of a forwarded request's client, as a URL-encoded form."""
-IDENTITY_HEADERS = frozenset({CLIENT_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER})
+PROJECTS_HEADER = "x-lxd-node-projects"
+"""Header with the comma-separated projects that a forwarded request's client is restricted to. It may be empty."""
+IDENTITY_HEADERS = frozenset(
+    {PROJECTS_HEADER, CLIENT_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER}
+)
 _CROSS_SITE_DENIED = (
     "not authorized: a cross-site request needs a trusted certificate and an origin allowed by "
     "core.https_allowed_origin"
@@ -60,6 +64,7 @@ def identify(trust: RequestAuthenticator, peer: Peer, headers: Mapping[str, str]
         headers.get(ORIGIN_HEADER),
     )
     client = dict(parse_qsl(headers[CLIENT_HEADER], keep_blank_values=True)) if CLIENT_HEADER in headers else None
+    projects = headers.get(PROJECTS_HEADER)
     return msgspec.structs.replace(
         caller,
         author=requestor,
@@ -67,6 +72,7 @@ def identify(trust: RequestAuthenticator, peer: Peer, headers: Mapping[str, str]
         login=login,
         origin=origin,
         forwarded_for=client,
+        projects=None if projects is None else frozenset(filter(None, projects.split(","))),
     )
 
 
@@ -75,6 +81,8 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
     headers = [(REQUESTOR_HEADER.encode(), caller.author.encode()), (LOGIN_HEADER.encode(), str(caller.login).encode())]
     if client := caller.requestor:
         headers.append((CLIENT_HEADER.encode(), urlencode(client).encode()))
+    if caller.projects is not None:
+        headers.append((PROJECTS_HEADER.encode(), ",".join(sorted(caller.projects)).encode()))
     if caller.origin is not None:
         headers.append((ORIGIN_HEADER.encode(), caller.origin.encode("latin-1")))
     return headers if caller.trusted else [*headers, (UNTRUSTED_HEADER.encode(), b"1")]

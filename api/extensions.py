@@ -202,6 +202,8 @@ ADDITIONAL = (
     Extension("event_project", "full"),
     Extension("storage_volumes_all_projects", "full"),
     Extension("images_target_project", "full"),
+    Extension("certificate_project", "full"),
+    Extension("certificate_self_renewal", "full"),
     Extension("certificate_token", "full"),
     Extension("remote_token_expiry", "full"),
     Extension("trust_ca_certificates", "full"),

@@ -48,6 +48,8 @@ def _operation(route: Route, body: Any, response: Any) -> dict[str, Any]:
         "security": [] if route.allow_untrusted else [{"certificate": []}],
         "responses": {"default": {"description": "LXD's envelope", "content": _content(response)}},
     }
+    if route.permission is not None:
+        described["x-lxd-node-permission"] = route.permission.name.lower()
     if route.extension is not None:
         described["x-lxd-extension"] = route.extension
     if body is not None:

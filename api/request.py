@@ -19,7 +19,8 @@ from lxdnode.api.auth import RequestLimiter, Slot, identify
 from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
-from lxdnode.node.members.db import resolve_target
+from lxdnode.node.http.destinations import DestinationFilter
+from lxdnode.node.members.db import destination_filter, resolve_target
 from lxdnode.node.projects.records import effective_project, get_project, with_project
 from lxdnode.node.services import Services
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -391,6 +392,10 @@ class ApiRequest:
         """Whether a list or an event stream is requested for all projects."""
         return is_true(self.query.get("all-projects"))
 
+    def includes(self, project: str) -> bool:
+        """Return whether a list that supports `all-projects` includes the objects of a project."""
+        return self.caller.may_access(project) if self.all_projects else project == self.project
+
     def project_for(self, feature: str, project: str = "") -> str:
         """Return the project that holds the images, profiles or volumes (by `feature`) that the request refers to.
 
@@ -407,6 +412,51 @@ class ApiRequest:
         """
         if self.project != DEFAULT_PROJECT and self.caller.trusted:
             get_project(await self.view(), self.project)
+
+    async def refresh_caller(self) -> None:
+        """Identify a trusted caller again after a read barrier, so that a change of its restriction applies at once.
+
+        Raises:
+            Forbidden: The caller is no longer trusted.
+        """
+        await self.view()
+        self.caller = identify(self.node.trust, self.caller.peer, self.headers)
+        self._body.is_authorized = partial(self.node.trust.may_proceed, self.caller)
+        if not self.caller.trusted or not self.node.trust.is_still_trusted(self.caller):
+            raise Forbidden
+
+    def require_admin(self, action: str) -> None:
+        """Raise Forbidden, naming `action`, unless the caller is an administrator."""
+        if not self.caller.is_admin:
+            raise Forbidden(f"not authorized: {action} needs an administrator, and this certificate is restricted")
+
+    def require_project(self, name: str) -> None:
+        """Raise Forbidden if the caller is restricted to other projects, whether or not the project `name` exists.
+
+        Call this for each project that a request body names, before looking anything up in it. "" is allowed.
+        """
+        if name and not self.caller.may_access(name):
+            raise Forbidden(
+                f'not authorized: this certificate has no access to project "{name}": see "lxc project list"'
+            )
+
+    def require_feature(self, feature: str, project: str = "") -> None:
+        """Raise Forbidden unless the caller may change the images, profiles or volumes (by `feature`) of a project.
+
+        Args:
+            project: A project named in the body, to use instead of the request's.
+        """
+        self.require_project(project)
+        if not self.caller.may_access(self.project_for(feature, project)):
+            raise Forbidden(
+                f'not authorized: project "{project or self.project}" has {feature}=false, so this would change '
+                f'project "{DEFAULT_PROJECT}", to which this certificate has no access'
+            )
+
+    @property
+    def destination_filter(self) -> DestinationFilter | None:
+        """The filter for connections to servers that the request names, or None for an administrator."""
+        return None if self.caller.is_admin else destination_filter(self.node.store.view())
 
     def target(self, view: View) -> int | None:
         """Return the ID of the member named by `?target`, or None if there is no such parameter.

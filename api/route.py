@@ -9,6 +9,7 @@ from quart import Blueprint
 from quart.wrappers import Response
 
 from lxdnode.api import request_events, responses
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import CONTAINERS, INSTANCES, ApiRequest, current_request
 from lxdnode.node.store.lifecycle_events import attribute_to
 from lxdnode.node.trio_util import unwrap_exception_groups
@@ -28,6 +29,7 @@ class Route:
 
     Attributes:
         path: URL pattern with variables as `<name>`, or `<path:name>` if they may contain slashes.
+        permission: Which trusted clients may call it. Without one, only administrators may.
         allow_untrusted: Untrusted clients may call it. The handler must check `request.caller.trusted`.
         allow_if: Returns whether an untrusted client may call it anyway, because it presents a valid secret.
         websocket: The handler gets a websocket in `request.socket`.
@@ -44,6 +46,7 @@ class Route:
     method: str
     path: str
     handler: Handler
+    permission: Permission | None = None
     allow_untrusted: bool = False
     allow_if: Callable[[ApiRequest], bool] = lambda request: False
     websocket: bool = False
@@ -60,6 +63,7 @@ class Route:
 class Options(TypedDict, total=False):
     """Optional keyword arguments of `ApiBlueprint.api_route`. See `Route` for their meaning."""
 
+    permission: Permission
     allow_untrusted: bool
     allow_if: Callable[[ApiRequest], bool]
     websocket: bool

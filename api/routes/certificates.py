@@ -2,12 +2,15 @@
 
 from datetime import UTC, datetime
 
+import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.certificates import Certificate, CertificatePut, CertificatesPost
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
@@ -17,30 +20,40 @@ from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.http.operation_websockets import new_secret
 from lxdnode.node.members.records import MEMBERS, SERVING
 from lxdnode.node.operations.operations import ownerless_id
+from lxdnode.node.projects.records import names_of_ids
 from lxdnode.node.server.environment import addresses_of
-from lxdnode.node.settings.keys import ADDRESS, TOKEN_EXPIRY
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.settings.keys import ADDRESS, TOKEN_EXPIRY, TRUST_CA
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.tls.fingerprint import fingerprint_of
 
 blueprint = ApiBlueprint("certificates", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/certificates", response=list[Certificate])
+@blueprint.api_route("GET", "/1.0/certificates", permission=Permission.CLIENT, response=list[Certificate])
 async def list_certificates(request: ApiRequest) -> Response:
-    """List the trusted certificates as URLs or, with `recursion`, as objects."""
-    view = await request.view()
+    """List the trusted certificates as URLs or, with `recursion`, as objects. A restricted client sees its own."""
+    view, caller = await request.view(), request.caller
+    entries = [entry for entry in certificate_db.list_all(view) if caller.is_admin or entry[0] == caller.certificate]
     if request.recursion:
-        return sync([_render(fingerprint, record) for fingerprint, record in certificate_db.list_all(view)])
-    return sync([_url(fingerprint) for fingerprint, _record in certificate_db.list_all(view)])
+        return sync([_render(view, fingerprint, record) for fingerprint, record in entries])
+    return sync([_url(fingerprint) for fingerprint, _record in entries])
 
 
-@blueprint.api_route("POST", "/1.0/certificates", allow_untrusted=True, body=CertificatesPost, idempotent=True)
+@blueprint.api_route(
+    "POST",
+    "/1.0/certificates",
+    permission=Permission.ADMIN,
+    allow_untrusted=True,
+    body=CertificatesPost,
+    idempotent=True,
+)
 async def add_certificate(request: ApiRequest) -> Response:
     """Add the certificate in the body, or else the client's own, to the trust store.
 
-    Untrusted clients must supply a trust token or the trust password. With `token`, a trusted client gets a new token.
+    Untrusted clients must supply a trust token or the trust password. With `token`, an administrator gets a new token.
     """
     body = await request.json(CertificatesPost)
-    _refuse_restricted(body)
     if body.token:
         return await _issue_token(request, body)
     if not request.caller.trusted and (secret := tokens.secret_of(body.trust_token or body.password)) is not None:
@@ -48,17 +61,22 @@ async def add_certificate(request: ApiRequest) -> Response:
     check = await request.services.configuration.authorize(body.password, is_trusted=request.caller.trusted)
     certificate_db.check_type(body.type)
     der, name = _presented(request, body)
+    await _prepare_restriction(request, body)
 
     def add(tx: Tx) -> str:
         check(tx)
-        return certificate_db.add(tx, der, name, body.type)
+        ids = certificate_db.project_ids(tx, body.restricted, body.projects)
+        return certificate_db.add(tx, der, name, body.type, restricted=body.restricted, projects=ids.values())
 
     return created(_url(await request.transact(add)))
 
 
-def _refuse_restricted(body: CertificatesPost | CertificatePut) -> None:
-    if body.restricted:
-        raise Invalid("Restricted certificates are not supported: every client certificate has full access")
+async def _prepare_restriction(request: ApiRequest, body: CertificatesPost) -> None:
+    """Refuse projects that would have no effect, and wait until this member knows all projects."""
+    if body.projects:
+        if not body.restricted:
+            raise Invalid("A certificate that is not restricted has access to all projects: add --restricted")
+        await request.view()
 
 
 async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
@@ -74,6 +92,7 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
         raise Invalid(f"Can't issue token when server isn't listening on network: set {ADDRESS}")
     # The other members come last. They keep the token usable while this member is down.
     addresses += [member.address for _id, member in node.store.view().all(MEMBERS) if member.phase in SERVING]
+    await _prepare_restriction(request, body)
     now = datetime.now(UTC)
     token = Token(
         name=body.name,
@@ -84,19 +103,29 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
         expires_at=expiry_time(node.settings.get(TOKEN_EXPIRY), now),
         issuer=caller.author,
         issuer_login=caller.login,
+        restricted=body.restricted,
     )
     id = ownerless_id()
-    await request.transact(lambda tx: tokens.issue(tx, id, token))
-    return operation(tokens.TokenOperation(id, token))
+
+    def issue(tx: Tx) -> Token:
+        issued = msgspec.structs.replace(token, projects=certificate_db.project_ids(tx, body.restricted, body.projects))
+        tokens.issue(tx, id, issued)
+        return issued
+
+    return operation(tokens.TokenOperation(id, await request.transact(issue)))
 
 
 async def _redeem_token(request: ApiRequest, body: CertificatesPost, secret: str) -> Response:
     der, address = _presented(request, body)
     await request.view()  # Another member may have issued the token a moment ago.
-    fingerprint = await request.transact(
-        lambda tx: certificate_db.add(tx, der, tokens.redeem(tx, secret).name or address)
-    )
-    return created(_url(fingerprint))
+
+    def redeem(tx: Tx) -> str:
+        token = tokens.redeem(tx, secret)
+        return certificate_db.add(
+            tx, der, token.name or address, restricted=token.restricted, projects=token.projects.values()
+        )
+
+    return created(_url(await request.transact(redeem)))
 
 
 def _presented(request: ApiRequest, body: CertificatesPost) -> tuple[bytes, str]:
@@ -116,44 +145,84 @@ def _presented(request: ApiRequest, body: CertificatesPost) -> tuple[bytes, str]
     return certificate_db.check_parsable(peer.certificate), peer.address.rpartition(":")[0].strip("[]") or peer.address
 
 
-@blueprint.api_route("GET", "/1.0/certificates/<fingerprint>", response=Certificate)
+@blueprint.api_route("GET", "/1.0/certificates/<fingerprint>", permission=Permission.CLIENT, response=Certificate)
 async def show_certificate(request: ApiRequest) -> Response:
     """Get a trusted certificate by its fingerprint or a fingerprint prefix."""
-    rendered = _render(*certificate_db.find(await request.view(), request.arguments["fingerprint"]))
+    rendered = _find(request, await request.view())
     return sync(rendered, etag=etag_of(rendered))
 
 
 @blueprint.api_route(
-    "PUT", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, idempotent=True
+    "PUT",
+    "/1.0/certificates/<fingerprint>",
+    permission=Permission.CLIENT,
+    extension="certificate_update",
+    body=CertificatePut,
+    idempotent=True,
 )
 async def replace_certificate(request: ApiRequest) -> Response:
-    """Replace a trusted certificate's name. Its type cannot be changed."""
+    """Replace a trusted certificate's name and restriction, and with `certificate` the certificate itself.
+
+    The type cannot be changed. A restricted client can change nothing but its own `certificate`.
+    """
     body = await request.json(CertificatePut)
-    _refuse_restricted(body)
-    return await _change(request, body.name or "", body.type or "")
+    complete = CertificatePut(
+        body.name or "", body.type or "", bool(body.restricted), body.projects or [], body.certificate
+    )
+    return await _change(request, complete)
 
 
 @blueprint.api_route(
-    "PATCH", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, idempotent=True
+    "PATCH",
+    "/1.0/certificates/<fingerprint>",
+    permission=Permission.CLIENT,
+    extension="certificate_update",
+    body=CertificatePut,
+    idempotent=True,
 )
 async def patch_certificate(request: ApiRequest) -> Response:
     """Update the given fields of a trusted certificate."""
-    body = await request.json(CertificatePut)
-    _refuse_restricted(body)
-    return await _change(request, body.name, body.type)
+    return await _change(request, await request.json(CertificatePut))
 
 
-async def _change(request: ApiRequest, name: str | None, kind: str | None) -> Response:
+async def _change(request: ApiRequest, body: CertificatePut) -> Response:
+    der = certificate_db.decode_pem(body.certificate) if body.certificate else None
+
     def change(tx: Tx) -> None:
-        fingerprint, record = certificate_db.find(tx, request.arguments["fingerprint"])
-        request.check_etag(etag_of(_render(fingerprint, record)))
-        certificate_db.change(tx, fingerprint, name, kind)
+        old = _find(request, tx)
+        request.check_etag(etag_of(old))
+        name = old.name if body.name is None else body.name
+        kind = old.type if body.type is None else body.type
+        restricted = old.restricted if body.restricted is None else body.restricted
+        projects = old.projects if body.projects is None else sorted(set(body.projects))
+        if (name, kind, restricted, projects) != (old.name, old.type, old.restricted, old.projects):
+            request.require_admin("changing a certificate's name, type or restriction")
+            certificate_db.change(tx, old.fingerprint, name, kind, restricted, projects)
+        is_renewed = der is not None and fingerprint_of(der) != old.fingerprint
+        if der is not None and is_renewed:
+            # The old certificate would leave the trust store, and the CA's signature would give it full access.
+            if is_true(value_of(tx, 0, TRUST_CA)):
+                request.require_admin(f"replacing a certificate while {TRUST_CA} is set")
+            certificate_db.renew(tx, old.fingerprint, der)
+        if restricted or is_renewed:
+            tokens.revoke_issued_by(tx, f"certificate:{old.fingerprint}")
 
+    await request.view()  # Another member may have created a project a moment ago.
     await request.transact(change)
     return empty()
 
 
-@blueprint.api_route("DELETE", "/1.0/certificates/<fingerprint>", idempotent=True)
+def _find(request: ApiRequest, view: View) -> Certificate:
+    """Return the certificate in the request's path. For a restricted client, only its own exists."""
+    prefix = request.arguments["fingerprint"]
+    if not request.caller.is_admin:
+        if not request.caller.certificate.startswith(prefix):
+            raise certificate_db.not_found(prefix)
+        prefix = request.caller.certificate
+    return _render(view, *certificate_db.find(view, prefix))
+
+
+@blueprint.api_route("DELETE", "/1.0/certificates/<fingerprint>", permission=Permission.ADMIN, idempotent=True)
 async def delete_certificate(request: ApiRequest) -> Response:
     """Remove a certificate from the trust store. This closes its connections and revokes the tokens that it issued."""
 
@@ -169,5 +238,6 @@ def _url(fingerprint: str) -> str:
     return f"/1.0/certificates/{fingerprint}"
 
 
-def _render(fingerprint: str, record: Record) -> Certificate:
-    return Certificate(record.name, record.type, record.certificate, fingerprint)
+def _render(view: View, fingerprint: str, record: Record) -> Certificate:
+    projects = names_of_ids(view, record.projects)
+    return Certificate(record.name, record.type, record.certificate, fingerprint, record.restricted, projects)

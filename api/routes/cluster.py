@@ -5,6 +5,7 @@ from urllib.parse import quote
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
@@ -27,7 +28,7 @@ from lxdnode.node.tls.keypair import check
 blueprint = ApiBlueprint("cluster", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/cluster", extension="clustering", response=Cluster)
+@blueprint.api_route("GET", "/1.0/cluster", permission=Permission.CLIENT, extension="clustering", response=Cluster)
 async def show_cluster(request: ApiRequest) -> Response:
     """Get this server's clustering status and name, and the member-specific keys that a joining server must set."""
     view = await request.view()
@@ -45,7 +46,7 @@ def _member_config(request: ApiRequest, view: View) -> list[MemberConfig]:
     ]
 
 
-@blueprint.api_route("PUT", "/1.0/cluster", extension="clustering_join", body=ClusterPut)
+@blueprint.api_route("PUT", "/1.0/cluster", permission=Permission.ADMIN, extension="clustering_join", body=ClusterPut)
 async def change_cluster(request: ApiRequest) -> Response:
     """Bootstrap a cluster, join one, or become standalone after being removed from a cluster."""
     body = await request.json(ClusterPut)
@@ -72,7 +73,13 @@ async def change_cluster(request: ApiRequest) -> Response:
     return operation(await cluster.join(wanted, requestor))
 
 
-@blueprint.api_route("PUT", "/1.0/cluster/certificate", extension="clustering_update_cert", body=ClusterCertificatePut)
+@blueprint.api_route(
+    "PUT",
+    "/1.0/cluster/certificate",
+    permission=Permission.ADMIN,
+    extension="clustering_update_cert",
+    body=ClusterCertificatePut,
+)
 async def replace_certificate(request: ApiRequest) -> Response:
     """Replace the PEM certificate (or chain) and key that all cluster members present to clients."""
     body = await request.json(ClusterCertificatePut)
@@ -81,7 +88,9 @@ async def replace_certificate(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/1.0/cluster/members", extension="clustering", response=list[ClusterMember])
+@blueprint.api_route(
+    "GET", "/1.0/cluster/members", permission=Permission.CLIENT, extension="clustering", response=list[ClusterMember]
+)
 async def list_members(request: ApiRequest) -> Response:
     """List the cluster members in order of member ID, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -91,7 +100,9 @@ async def list_members(request: ApiRequest) -> Response:
     return sync([f"/1.0/cluster/members/{quote(member.name, safe='')}" for member in members])
 
 
-@blueprint.api_route("GET", "/1.0/cluster/members/<name>", extension="clustering", response=ClusterMember)
+@blueprint.api_route(
+    "GET", "/1.0/cluster/members/<name>", permission=Permission.CLIENT, extension="clustering", response=ClusterMember
+)
 async def show_member(request: ApiRequest) -> Response:
     """Get a cluster member."""
     view = await request.view()
@@ -99,7 +110,14 @@ async def show_member(request: ApiRequest) -> Response:
     return sync(rendered, etag=etag_of(rendered))
 
 
-@blueprint.api_route("POST", "/1.0/cluster/members/<name>", extension="clustering", body=MemberPost, idempotent=True)
+@blueprint.api_route(
+    "POST",
+    "/1.0/cluster/members/<name>",
+    permission=Permission.ADMIN,
+    extension="clustering",
+    body=MemberPost,
+    idempotent=True,
+)
 async def rename_member(request: ApiRequest) -> Response:
     """Rename a cluster member."""
     body = await request.json(MemberPost)
@@ -107,7 +125,7 @@ async def rename_member(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("DELETE", "/1.0/cluster/members/<name>", extension="clustering")
+@blueprint.api_route("DELETE", "/1.0/cluster/members/<name>", permission=Permission.ADMIN, extension="clustering")
 async def remove_member(request: ApiRequest) -> Response:
     """Remove a member from the cluster. With `?force=1`, do so even if it has containers or is unreachable.
 

@@ -5,10 +5,12 @@ from collections.abc import Awaitable
 
 import trio
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
+from lxdnode.node.projects.records import named_since
 
 blueprint = ApiBlueprint("events", __name__)
 
@@ -17,20 +19,27 @@ _POLICY, _RESTART = 1008, 1012
 """Websocket close codes (RFC 6455, 7.4.1)."""
 
 
-@blueprint.api_route("GET", "/1.0/events", websocket=True, extension="event_lifecycle")
+@blueprint.api_route(
+    "GET", "/1.0/events", permission=Permission.PROJECT_LIST, websocket=True, extension="event_lifecycle"
+)
 async def listen(request: ApiRequest) -> None:
     """Stream events over a websocket. `type=a,b` selects the event types, and `all-projects` every project.
 
     With `since`, a log index or an event's `id`, the lifecycle events after that point are replayed first, without loss
     or duplicates and regardless of the member used. Events no longer in the history are reported as one event of type
     `gap`. A replaying client is not disconnected for reading slowly, and gets only the lifecycle events that have an
-    `id`. Cluster members receive only this member's own events.
+    `id`. Cluster members receive only this member's own events. Restricted clients get no log messages, and no
+    events of objects outside their projects.
     """
     types = frozenset(request.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
+    if types == {"logging"}:
+        request.require_admin("reading the log")
     local, since = request.caller.member is not None, _since(request.query.get("since", ""))
     replayed = since is not None and "lifecycle" in types and not local
     project = None if local or request.all_projects else request.project
-    with request.services.events.listen(types - {"lifecycle"} if replayed else types, local, project) as listener:
+    with request.services.events.listen(
+        types - {"lifecycle"} if replayed else types, local, project, request.caller
+    ) as listener:
         await request.socket.accept()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_on_disconnect, request, nursery.cancel_scope)
@@ -69,9 +78,12 @@ async def _send(request: ApiRequest, listener: Listener) -> None:
 
 async def _replay(request: ApiRequest, listener: Listener, since: tuple[int, float]) -> None:
     index, number = since
+    view = request.node.store.view()
+    first_index = {project: named_since(view, project) for project in request.caller.projects or ()}
     async for item in request.services.history.replay(request.node.log, index if number == float("inf") else index - 1):
-        for message in filter(listener.accepts, lifecycle(item, after=since)):
-            await request.socket.send(encode(message))
+        for message in filter(None, map(listener.select, lifecycle(item, after=since))):
+            if item.index >= first_index.get(message.get("project", ""), 0):
+                await request.socket.send(encode(message))
     await request.socket.close(
         _RESTART, "this member's database was replaced: earlier event indexes are no longer valid"
     )

@@ -4,6 +4,7 @@ from urllib.parse import quote
 
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -18,7 +19,7 @@ from lxdnode.node.store.tables import Tx, View
 blueprint = ApiBlueprint("image_aliases", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/images/aliases", response=list[Alias])
+@blueprint.api_route("GET", "/1.0/images/aliases", permission=Permission.PROJECT, response=list[Alias])
 async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -26,7 +27,9 @@ async def list_aliases(request: ApiRequest) -> Response:
     return sync([_render(record) if request.recursion else _url(request, record.name) for record in aliases])
 
 
-@blueprint.api_route("POST", "/1.0/images/aliases", body=AliasesPost, idempotent=True)
+@blueprint.api_route(
+    "POST", "/1.0/images/aliases", permission=Permission.EDIT_IMAGES, body=AliasesPost, idempotent=True
+)
 async def create_alias(request: ApiRequest) -> Response:
     """Create an image alias. The target may be a fingerprint prefix."""
     body = await request.json(AliasesPost)
@@ -36,7 +39,9 @@ async def create_alias(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("GET", "/1.0/images/aliases/<path:name>", allow_untrusted=True, response=Alias)
+@blueprint.api_route(
+    "GET", "/1.0/images/aliases/<path:name>", permission=Permission.PROJECT, allow_untrusted=True, response=Alias
+)
 async def show_alias(request: ApiRequest) -> Response:
     """Get an image alias and its ETag. Untrusted clients can only see aliases of public images."""
     view = await request.view()
@@ -46,19 +51,30 @@ async def show_alias(request: ApiRequest) -> Response:
     return sync(_render(record), etag=etag_of(_render(record)))
 
 
-@blueprint.api_route("PUT", "/1.0/images/aliases/<path:name>", body=AliasPut, idempotent=True)
+@blueprint.api_route(
+    "PUT", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_IMAGES, body=AliasPut, idempotent=True
+)
 async def replace_alias(request: ApiRequest) -> Response:
     """Replace an image alias's target and description."""
     return await _change(request, merges=False)
 
 
-@blueprint.api_route("PATCH", "/1.0/images/aliases/<path:name>", extension="patch", body=AliasPut, idempotent=True)
+@blueprint.api_route(
+    "PATCH",
+    "/1.0/images/aliases/<path:name>",
+    permission=Permission.EDIT_IMAGES,
+    extension="patch",
+    body=AliasPut,
+    idempotent=True,
+)
 async def patch_alias(request: ApiRequest) -> Response:
     """Update the given fields of an image alias."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("POST", "/1.0/images/aliases/<path:name>", body=AliasPost, idempotent=True)
+@blueprint.api_route(
+    "POST", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_IMAGES, body=AliasPost, idempotent=True
+)
 async def rename_alias(request: ApiRequest) -> Response:
     """Rename an image alias."""
     body = await request.json(AliasPost)
@@ -68,7 +84,7 @@ async def rename_alias(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_IMAGES, idempotent=True)
 async def delete_alias(request: ApiRequest) -> Response:
     """Delete an image alias, keeping the image."""
     await request.transact(lambda tx: image_db.remove_alias(tx, _project(request), request.arguments["name"]))

@@ -11,6 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api import image_transfer
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
@@ -42,7 +43,7 @@ DOWNLOADING = "Downloading image"
 """Description of every operation that adds an image, whatever its source."""
 
 
-@blueprint.api_route("GET", "/1.0/images", allow_untrusted=True, response=list[Image])
+@blueprint.api_route("GET", "/1.0/images", permission=Permission.PROJECT, allow_untrusted=True, response=list[Image])
 async def list_images(request: ApiRequest) -> Response:
     """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.
 
@@ -66,7 +67,13 @@ def _token(request: ApiRequest) -> Operation | None:
     return pushes.find_token(request.node, fingerprint, secret) if secret else None
 
 
-@blueprint.api_route("POST", "/1.0/images", body=ImagesPost, allow_if=lambda request: _token(request) is not None)
+@blueprint.api_route(
+    "POST",
+    "/1.0/images",
+    permission=Permission.EDIT_IMAGES,
+    body=ImagesPost,
+    allow_if=lambda request: _token(request) is not None,
+)
 async def create_image(request: ApiRequest) -> Response:
     """Add an image from an upload (unified or multipart), from a container or snapshot, or from another server.
 
@@ -154,6 +161,8 @@ async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response
         return operation(_create_push_token(request, body))
     if source.type not in ("container", "snapshot", "image", "url"):
         raise NodeError("Invalid images JSON")
+    if source.type in ("container", "snapshot"):  # Otherwise the project is one on the other server.
+        request.require_project(source.project)
     is_snapshot = "/" in source.name
     if source.name and source.type == ("snapshot" if is_snapshot else "container"):
         member = find_owner(await request.view(), source.project or request.project, source.name.partition("/")[0])
@@ -220,15 +229,15 @@ async def _remote(request: ApiRequest, source: Asked) -> Remote:
     Raises:
         NodeError: The source lacks an alias, fingerprint or URL.
     """
+    restricted = not request.caller.is_admin
     if source.type == "image":
         if not (source.alias or source.fingerprint):
             raise NodeError("must specify one of alias or fingerprint for init from image")
-        return Remote.from_request(source)
+        return Remote.from_request(source, restricted=restricted)
     if not source.url:
         raise NodeError("Missing URL: an image source of type url needs source.url")
-    return await remote_url.resolve_url(
-        source.url, request.services.downloads.connection_options(), map(number, host_architectures()), VERSION
-    )
+    options = request.services.downloads.connection_options(restricted=restricted)
+    return await remote_url.resolve_url(source.url, options, map(number, host_architectures()), VERSION)
 
 
 def _aliases(body: ImagesPost) -> tuple[tuple[str, str], ...]:
@@ -277,7 +286,9 @@ def _check_source(source: Asked) -> None:
         raise NodeError("This is a snapshot: publish it with a source of type snapshot")
 
 
-@blueprint.api_route("GET", "/1.0/images/<fingerprint>", allow_untrusted=True, response=Image)
+@blueprint.api_route(
+    "GET", "/1.0/images/<fingerprint>", permission=Permission.PROJECT, allow_untrusted=True, response=Image
+)
 async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
     view = await request.view()
@@ -285,19 +296,28 @@ async def show_image(request: ApiRequest) -> Response:
     return sync(_render(view, _project(request), fingerprint, record), etag=_etag(record))
 
 
-@blueprint.api_route("PUT", "/1.0/images/<fingerprint>", body=ImagePut, idempotent=True)
+@blueprint.api_route(
+    "PUT", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES, body=ImagePut, idempotent=True
+)
 async def replace_image(request: ApiRequest) -> Response:
     """Replace an image's `auto_update`, `public` and `properties`. Omitted fields become false or empty."""
     return await _change(request, merges=False)
 
 
-@blueprint.api_route("PATCH", "/1.0/images/<fingerprint>", extension="patch", body=ImagePut, idempotent=True)
+@blueprint.api_route(
+    "PATCH",
+    "/1.0/images/<fingerprint>",
+    permission=Permission.EDIT_IMAGES,
+    extension="patch",
+    body=ImagePut,
+    idempotent=True,
+)
 async def patch_image(request: ApiRequest) -> Response:
     """Update an image, merging properties by key. Omitted fields are unchanged."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("DELETE", "/1.0/images/<fingerprint>")
+@blueprint.api_route("DELETE", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES)
 async def delete_image(request: ApiRequest) -> Response:
     """Delete an image, its aliases, and its files on every member."""
     given, requestor = request.arguments["fingerprint"], request.caller.author
@@ -318,7 +338,7 @@ async def delete_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/images/<fingerprint>/export", allow_untrusted=True)
+@blueprint.api_route("GET", "/1.0/images/<fingerprint>/export", permission=Permission.PROJECT, allow_untrusted=True)
 async def export_image(request: ApiRequest) -> Response:
     """Download an image's file, or both files of a split image as multipart, from any member that has them."""
     view = await request.view()
@@ -336,7 +356,7 @@ async def export_image(request: ApiRequest) -> Response:
     return await image_transfer.send(fingerprint, files, request.headers.get("range", ""))
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", body=ImageExportPost)
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", permission=Permission.PROJECT, body=ImageExportPost)
 async def push_image(request: ApiRequest) -> Response:
     """Push an image to another server that has issued a token for it."""
     fingerprint, _record = image_db.find(await request.view(), _project(request), request.arguments["fingerprint"])
@@ -347,10 +367,11 @@ async def push_image(request: ApiRequest) -> Response:
         raise NodeError(
             "image not available on any online node: start a cluster member that stores it, or import it again"
         )
-    body, options = await request.json(ImageExportPost), request.services.downloads.connection_options
+    body = await request.json(ImageExportPost)
+    options = request.services.downloads.connection_options(body.certificate, restricted=not request.caller.is_admin)
 
     async def run(_operation: Operation) -> None:
-        await pushes.send(fingerprint, files, body.target, body.secret, options(body.certificate), body.project)
+        await pushes.send(fingerprint, files, body.target, body.secret, options, body.project)
 
     resources, requestor = {"images": [_url(request, fingerprint)]}, request.caller.author
     return operation(
@@ -366,7 +387,7 @@ async def push_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret")
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret", permission=Permission.PROJECT)
 async def create_secret(request: ApiRequest) -> Response:
     """Create a token that lets an untrusted client download a private image once."""
     view = await request.view()
@@ -383,7 +404,9 @@ async def create_secret(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/refresh", extension="image_force_refresh")
+@blueprint.api_route(
+    "POST", "/1.0/images/<fingerprint>/refresh", permission=Permission.EDIT_IMAGES, extension="image_force_refresh"
+)
 async def refresh_image(request: ApiRequest) -> Response:
     """Update an image from its source. `refreshed` in the result tells whether a newer image was found."""
     fingerprint, _record = image_db.find(await request.view(), _project(request), request.arguments["fingerprint"])
@@ -402,7 +425,7 @@ async def refresh_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/internal/images/<fingerprint>/<part>")
+@blueprint.api_route("GET", "/internal/images/<fingerprint>/<part>", permission=Permission.ADMIN)
 async def send_part(request: ApiRequest) -> Response:
     """Download an image's `metadata` or `rootfs` file. For cluster members only."""
     if request.caller.member is None:

@@ -2,6 +2,7 @@
 
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw
 from lxdnode.api.route import ApiBlueprint
@@ -13,7 +14,9 @@ from lxdnode.node.instances.sessions import console
 blueprint = ApiBlueprint("instance_console", __name__)
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>/console", extension="console", body=ConsolePost)
+@blueprint.api_route(
+    "POST", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console", body=ConsolePost
+)
 async def attach_console(request: ApiRequest) -> Response:
     """Attach to a container's console, with one websocket for the terminal and one for control messages."""
     container = await find_local_container(request)
@@ -34,14 +37,14 @@ async def attach_console(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/console", extension="console")
+@blueprint.api_route("GET", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console")
 async def show_console_log(request: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(request)
     return raw(await console.read_log(request.services.containers.runner, container.qualified_name))
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/console", extension="console")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console")
 async def clear_console_log(request: ApiRequest) -> Response:
     """Clear a container's console log."""
     container = await find_local_container(request)

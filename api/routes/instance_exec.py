@@ -7,6 +7,7 @@ from urllib.parse import quote
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw, sync
 from lxdnode.api.route import ApiBlueprint
@@ -24,7 +25,7 @@ _PROTECTED_LOGS = ("lxc.log", "lxc.conf")
 _LOG = re.compile(r"lxc\.log|lxc\.conf|(migration_|snapshot_|exec_)[^/]*")
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>/exec", body=ExecPost)
+@blueprint.api_route("POST", "/1.0/instances/<name>/exec", permission=Permission.PROJECT, body=ExecPost)
 async def execute(request: ApiRequest) -> Response:
     """Run a command in a container, optionally with websockets for its standard streams."""
     container = await find_local_container(request)
@@ -51,7 +52,7 @@ async def execute(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/logs")
+@blueprint.api_route("GET", "/1.0/instances/<name>/logs", permission=Permission.PROJECT)
 async def list_logs(request: ApiRequest) -> Response:
     """List the URLs of a container's log files."""
     container = await find_local_container(request)
@@ -66,7 +67,7 @@ async def list_logs(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/logs/<file>")
+@blueprint.api_route("GET", "/1.0/instances/<name>/logs/<file>", permission=Permission.PROJECT)
 async def show_log(request: ApiRequest) -> Response:
     """Get the contents of a container log file."""
     container = await find_local_container(request)
@@ -77,7 +78,7 @@ async def show_log(request: ApiRequest) -> Response:
         raise NodeError(f"Log {path.name} of container {container.name}: no such file or directory") from None
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/logs/<file>")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/logs/<file>", permission=Permission.PROJECT)
 async def delete_log(request: ApiRequest) -> Response:
     """Delete a container log file. lxc.log and lxc.conf cannot be deleted."""
     container = await find_local_container(request)

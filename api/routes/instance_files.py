@@ -14,6 +14,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.image_transfer import parse_range
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
@@ -34,7 +35,7 @@ _MAX_UNSIZED_BYTES = 64 * 2**20
 T = TypeVar("T")
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/files")
+@blueprint.api_route("GET", "/1.0/instances/<name>/files", permission=Permission.PROJECT)
 async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from a container."""
     container = await find_local_container(request)
@@ -126,7 +127,7 @@ async def _stream(container: str, descriptor: int, first: int, size: int) -> Asy
         await close(container, descriptor)
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>/files")
+@blueprint.api_route("POST", "/1.0/instances/<name>/files", permission=Permission.PROJECT)
 async def write_file(request: ApiRequest) -> Response:
     """Create or write a file, directory or symlink in a container."""
     container = await find_local_container(request)
@@ -194,7 +195,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
         view = view[os.write(descriptor, view) :]
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/files", extension="file_delete")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/files", permission=Permission.PROJECT, extension="file_delete")
 async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in a container."""
     container = await find_local_container(request)

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
@@ -26,7 +27,7 @@ _PATH = "/1.0/instances/<name>/metadata"
 _TEMPLATES = f"{_PATH}/templates"
 
 
-@blueprint.api_route("GET", _PATH, extension=_EXTENSION, response=Metadata)
+@blueprint.api_route("GET", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, response=Metadata)
 async def show_metadata(request: ApiRequest) -> Response:
     """Get a container's metadata.yaml."""
     container = await find_local_container(request)
@@ -37,7 +38,7 @@ async def show_metadata(request: ApiRequest) -> Response:
     return sync(await trio.to_thread.run_sync(decode, text))
 
 
-@blueprint.api_route("PUT", _PATH, extension=_EXTENSION, body=MetadataPut)
+@blueprint.api_route("PUT", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, body=MetadataPut)
 async def replace_metadata(request: ApiRequest) -> Response:
     """Replace a container's metadata.yaml."""
     container = await find_local_container(request)
@@ -46,7 +47,7 @@ async def replace_metadata(request: ApiRequest) -> Response:
     return await _change(request, container, partial(metadata.write_to_volume, volume, encode(body.to_metadata())))
 
 
-@blueprint.api_route("GET", _TEMPLATES, extension=_EXTENSION, response=list[str])
+@blueprint.api_route("GET", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION, response=list[str])
 async def read_templates(request: ApiRequest) -> Response:
     """List a container's template files, or with `path`, get the contents of one."""
     container = await find_local_container(request)
@@ -60,7 +61,7 @@ async def read_templates(request: ApiRequest) -> Response:
     return raw(text, {"Content-Disposition": f"inline;filename={quote(name)}"}, len(text))
 
 
-@blueprint.api_route("POST", _TEMPLATES, extension=_EXTENSION)
+@blueprint.api_route("POST", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION)
 async def create_template(request: ApiRequest) -> Response:
     """Create a template file from the request body.
 
@@ -69,13 +70,13 @@ async def create_template(request: ApiRequest) -> Response:
     return await _write(request, new=True)
 
 
-@blueprint.api_route("PUT", _TEMPLATES, extension=_EXTENSION)
+@blueprint.api_route("PUT", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION)
 async def replace_template(request: ApiRequest) -> Response:
     """Create or replace a template file from the request body."""
     return await _write(request, new=False)
 
 
-@blueprint.api_route("DELETE", _TEMPLATES, extension=_EXTENSION)
+@blueprint.api_route("DELETE", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION)
 async def delete_template(request: ApiRequest) -> Response:
     """Delete a container's template file."""
     container = await find_local_container(request)

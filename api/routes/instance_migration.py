@@ -115,7 +115,9 @@ async def _push(request: ApiRequest, description: str, resources: Resources, wor
 
     async def dial(operation: Operation) -> None:
         try:
-            async with connect_operation(target.operation, target.secrets, target.certificate) as sockets:
+            async with connect_operation(
+                target.operation, target.secrets, target.certificate, request.destination_filter
+            ) as sockets:
                 connected.set()
                 await work(operation, sockets, operation.progress(_PROGRESS))
         except NodeError as error:
@@ -224,7 +226,7 @@ def _receive(
     _check_secrets(source.secrets)
     # Ignore unknown names: the source chooses them, and each websocket can buffer a message.
     secrets = {name: secret for name, secret in source.secrets.items() if name in LIVE_SOCKET_NAMES}
-    dial = partial(connect_operation, source.operation, secrets, source.certificate)
+    dial = partial(connect_operation, source.operation, secrets, source.certificate, request.destination_filter)
     return _pull(request, description, resources, work, dial)
 
 

@@ -8,6 +8,7 @@ from urllib.parse import quote
 from quart.wrappers import Response
 
 from lxdnode.api.instance_json import render_snapshot
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import INSTANCES, ApiRequest
 from lxdnode.api.responses import etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -28,7 +29,7 @@ blueprint = ApiBlueprint("instance_snapshots", __name__)
 _PATH = "/1.0/instances/<name>/snapshots"
 
 
-@blueprint.api_route("GET", _PATH, response=list[Snapshot])
+@blueprint.api_route("GET", _PATH, permission=Permission.PROJECT, response=list[Snapshot])
 async def list_snapshots(request: ApiRequest) -> Response:
     """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
@@ -40,7 +41,7 @@ async def list_snapshots(request: ApiRequest) -> Response:
     return sync([with_project(path, request.project) for path in paths])
 
 
-@blueprint.api_route("POST", _PATH, body=SnapshotsPost)
+@blueprint.api_route("POST", _PATH, permission=Permission.PROJECT, body=SnapshotsPost)
 async def create_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a running or stopped container."""
     container = await find_local_container(request)
@@ -60,7 +61,7 @@ async def create_snapshot(request: ApiRequest) -> Response:
     return start_operation(request, "Snapshotting container", container.name, create, deferred_cancel=not body.stateful)
 
 
-@blueprint.api_route("GET", f"{_PATH}/<snapshot>", response=Snapshot)
+@blueprint.api_route("GET", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, response=Snapshot)
 async def read_snapshot(request: ApiRequest) -> Response:
     """Get a container snapshot and its ETag."""
     view = await request.view()
@@ -69,13 +70,17 @@ async def read_snapshot(request: ApiRequest) -> Response:
     return sync(render_snapshot(view, id, snapshot), etag=etag_of([snapshot.expires_at]))
 
 
-@blueprint.api_route("PUT", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+@blueprint.api_route(
+    "PUT", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, extension="snapshot_expiry", body=SnapshotPut
+)
 async def replace_snapshot(request: ApiRequest) -> Response:
     """Set a snapshot's expiry date. Without a date, the snapshot never expires."""
     return await _set_expiry(request, keep_if_absent=False)
 
 
-@blueprint.api_route("PATCH", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+@blueprint.api_route(
+    "PATCH", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, extension="snapshot_expiry", body=SnapshotPut
+)
 async def patch_snapshot(request: ApiRequest) -> Response:
     """Set a snapshot's expiry date, if the request has one."""
     return await _set_expiry(request, keep_if_absent=True)
@@ -103,7 +108,7 @@ async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
     return start_operation(request, "Updating snapshot", name, already_done)
 
 
-@blueprint.api_route("POST", f"{_PATH}/<snapshot>", body=SnapshotPost)
+@blueprint.api_route("POST", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, body=SnapshotPost)
 async def rename_snapshot(request: ApiRequest) -> Response:
     """Rename a container snapshot, or migrate it to another server."""
     container = await find_local_container(request)
@@ -130,7 +135,7 @@ def _check_migration(container: str, body: SnapshotPost) -> None:
         )
 
 
-@blueprint.api_route("DELETE", f"{_PATH}/<snapshot>")
+@blueprint.api_route("DELETE", f"{_PATH}/<snapshot>", permission=Permission.PROJECT)
 async def delete_snapshot(request: ApiRequest) -> Response:
     """Delete a container snapshot."""
     container = await find_local_container(request)

@@ -1,7 +1,7 @@
 """The /1.0/instances endpoints. Any member serves them for the whole cluster."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import quote
 
@@ -11,6 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
@@ -21,12 +22,14 @@ from lxdnode.api.types.instances import (
     ContainerPost,
     ContainerPut,
     ContainersPost,
+    Source,
     State,
     StatePut,
 )
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
+from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import creation, name_reservations, source, states, validation
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
@@ -38,7 +41,7 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import get_project, qualify, with_project
+from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 
@@ -48,7 +51,7 @@ BACKUP = "application/octet-stream"
 _rendered = ContainerJsonCache()
 
 
-@blueprint.api_route("GET", "/1.0/instances", response=list[Container])
+@blueprint.api_route("GET", "/1.0/instances", permission=Permission.PROJECT_LIST, response=list[Container])
 async def list_containers(request: ApiRequest) -> Response:
     """List the containers sorted by name, as URLs or, with `recursion`, as objects.
 
@@ -57,7 +60,11 @@ async def list_containers(request: ApiRequest) -> Response:
     """
     view = await request.view()
     containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
-    entries = sorted((container.name, container.project, id) for id, container in containers)
+    entries = sorted(
+        (container.name, container.project, id)
+        for id, container in containers
+        if request.caller.may_access(container.project)
+    )
     live_state = _live_state(request, request.node.members.reachable())
     if not _includes_containers(request.query.get("instance-type", "")):
         entries = []
@@ -105,7 +112,7 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
     return await _rendered.render_all(view, ids, _live_state(request, member_states), more)
 
 
-@blueprint.api_route("POST", "/1.0/instances", target=True, body=ContainersPost)
+@blueprint.api_route("POST", "/1.0/instances", permission=Permission.PROJECT, target=True, body=ContainersPost)
 async def create_container(request: ApiRequest) -> Response:
     """Create a container on the member `target`, or by default on the member with the fewest containers.
 
@@ -116,6 +123,7 @@ async def create_container(request: ApiRequest) -> Response:
     if request.headers.get("content-type", "") == BACKUP:
         return await _import(request)
     body = await request.json(ContainersPost)
+    _authorize_source(request, body.source)
     if body.type == "virtual-machine":
         raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
     if body.type not in ("", "container"):
@@ -129,6 +137,8 @@ async def create_container(request: ApiRequest) -> Response:
     wanted, origin = creation.resolve_request(view, request.node, request.project, body)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         return await receive_container(request, body.source, wanted)
+    if isinstance(origin, source.RemoteImageSource):
+        origin = replace(origin, source=Remote.from_request(body.source, restricted=not request.caller.is_admin))
     parts, requestor = request.services, request.caller.author
     sources = (instance_db.url(body.source.project or request.project, name) for name in origin.resources)
 
@@ -148,12 +158,24 @@ def _check_target_allowed(request: ApiRequest) -> None:
         restrictions.check_action(request.node.store.view(), request.project, restrictions.TARGET)
 
 
+def _authorize_source(request: ApiRequest, requested: Source) -> None:
+    """Raise Forbidden if the caller may not create a container from a source."""
+    if requested.type == "image" and requested.server:  # The image is downloaded into the project.
+        request.require_feature(IMAGES_FEATURE)
+    else:
+        request.require_project(requested.project)
+    if requested.live and requested.type != "copy":  # CRIU restores whatever the other server sends as root.
+        request.require_admin("accepting a live migration (use --stateless instead)")
+
+
 async def _import(request: ApiRequest) -> Response:
     """Create a container from an uploaded backup tarball, on the member `target` or on this one.
 
     X-LXD-name and X-LXD-pool override the backup's name and pool. A configuration that grants host privileges requires
-    `trusted=true` or the `backups.trusted` setting.
+    `trusted=true` or the `backups.trusted` setting, and an administrator.
     """
+    if is_trusted := is_true(request.query.get("trusted")):
+        request.require_admin("importing a backup as trusted")
     view, target = await request.view(), request.query.get("target", "")
     member = creation.choose_member(view, request.node, target, forwarded=True)
     if member != request.node.member:
@@ -162,7 +184,7 @@ async def _import(request: ApiRequest) -> Response:
     options = importer.ImportOptions(
         name=request.headers.get("x-lxd-name", ""),
         pool=request.headers.get("x-lxd-pool", ""),
-        trusted=is_true(request.query.get("trusted")) or request.node.settings.flag("backups.trusted"),
+        trusted=is_trusted or (request.caller.is_admin and request.node.settings.flag("backups.trusted")),
         project=request.project,
     )
 
@@ -176,7 +198,7 @@ async def _import(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>", response=Container)
+@blueprint.api_route("GET", "/1.0/instances/<name>", permission=Permission.PROJECT, response=Container)
 async def show_container(request: ApiRequest) -> Response:
     """Get a container and its ETag."""
     view = await request.view()
@@ -186,7 +208,7 @@ async def show_container(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("PUT", "/1.0/instances/<name>", body=ContainerPut)
+@blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.PROJECT, body=ContainerPut)
 async def replace_container(request: ApiRequest) -> Response:
     """Replace a container's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
     container = await find_local_container(request)
@@ -214,7 +236,9 @@ async def replace_container(request: ApiRequest) -> Response:
     return start_operation(request, "Updating container", container.name, update)
 
 
-@blueprint.api_route("PATCH", "/1.0/instances/<name>", extension="patch", body=ContainerPut)
+@blueprint.api_route(
+    "PATCH", "/1.0/instances/<name>", permission=Permission.PROJECT, extension="patch", body=ContainerPut
+)
 async def patch_container(request: ApiRequest) -> Response:
     """Update a container, merging config by key and devices by name. Omitted fields are unchanged."""
     container = await find_local_container(request)
@@ -252,11 +276,12 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
     )
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>", target=True, body=ContainerPost)
+@blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.PROJECT, target=True, body=ContainerPost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
     _check_target_allowed(request)
     body = await request.json(ContainerPost)
+    request.require_project(body.project)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
     if (
         not is_local_move
@@ -365,7 +390,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
     )
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.PROJECT)
 async def delete_container(request: ApiRequest) -> Response:
     """Delete a stopped container."""
     container = await find_local_container(request)
@@ -378,7 +403,7 @@ async def delete_container(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/state", response=State)
+@blueprint.api_route("GET", "/1.0/instances/<name>/state", permission=Permission.PROJECT, response=State)
 async def show_state(request: ApiRequest) -> Response:
     """Get a container's runtime state and resource usage."""
     container = await find_local_container(request)
@@ -408,7 +433,7 @@ _ACTIONS = {
 }
 
 
-@blueprint.api_route("PUT", "/1.0/instances/<name>/state", body=StatePut)
+@blueprint.api_route("PUT", "/1.0/instances/<name>/state", permission=Permission.PROJECT, body=StatePut)
 async def change_state(request: ApiRequest) -> Response:
     """Start, stop, restart, freeze or unfreeze a container."""
     container = await find_local_container(request)
@@ -425,7 +450,7 @@ async def change_state(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/internal/containers/states")
+@blueprint.api_route("GET", "/internal/containers/states", permission=Permission.ADMIN)
 async def list_states(request: ApiRequest) -> Response:
     """Get the runtime state of this member's containers by ID. For cluster members only."""
     if request.caller.member is None:
@@ -434,7 +459,7 @@ async def list_states(request: ApiRequest) -> Response:
     return sync(await states.local_states(request.node, runner, request.node.store.view(), project))
 
 
-@blueprint.api_route("POST", "/internal/containers/settle", body=ChangedProfile)
+@blueprint.api_route("POST", "/internal/containers/settle", permission=Permission.ADMIN, body=ChangedProfile)
 async def apply_profile(request: ApiRequest) -> Response:
     """Apply a changed profile to this member's containers, at the request of the member that changed it.
 

@@ -5,6 +5,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
@@ -34,7 +35,7 @@ class Certificate(msgspec.Struct):
     key: str = ""
 
 
-@blueprint.api_route("GET", "/internal/ready")
+@blueprint.api_route("GET", "/internal/ready", permission=Permission.ADMIN)
 async def show_ready(request: ApiRequest) -> Response:
     """Check that the daemon is ready: return 200 once autostart containers have started, otherwise 503."""
     if not request.services.containers.boot.done.is_set():
@@ -43,13 +44,13 @@ async def show_ready(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/internal/transaction")
+@blueprint.api_route("GET", "/internal/transaction", permission=Permission.CLIENT)
 async def new_transaction_id(request: ApiRequest) -> Response:
     """Get a transaction ID for the X-LXD-Node-Transaction header, which makes a write request safe to retry."""
     return sync(request.node.store.new_id())
 
 
-@blueprint.api_route("GET", "/internal/kept")
+@blueprint.api_route("GET", "/internal/kept", permission=Permission.ADMIN)
 async def wait_until_persisted(request: ApiRequest) -> Response:
     """Wait until this member has persisted all committed changes, so that it would apply them after a crash."""
     with trio.move_on_after(_PERSIST_TIMEOUT):
@@ -58,7 +59,7 @@ async def wait_until_persisted(request: ApiRequest) -> Response:
     raise Unavailable("Nothing was changed: a member has not yet written the latest changes to disk. Try again later")
 
 
-@blueprint.api_route("PUT", "/internal/certificate", target=True, body=Certificate)
+@blueprint.api_route("PUT", "/internal/certificate", permission=Permission.ADMIN, target=True, body=Certificate)
 async def replace_certificate(request: ApiRequest) -> Response:
     """Replace a cluster member's individual TLS certificate and key.
 
@@ -73,20 +74,22 @@ async def replace_certificate(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("PUT", "/internal/shutdown")
+@blueprint.api_route("PUT", "/internal/shutdown", permission=Permission.ADMIN)
 async def shut_down(request: ApiRequest) -> Response:
     """Stop this member's containers and then its daemon. The response is sent first."""
     request.node.shutdown.set()
     return empty()
 
 
-@blueprint.api_route("GET", "/internal/cluster/status")
+@blueprint.api_route("GET", "/internal/cluster/status", permission=Permission.ADMIN)
 async def show_status(request: ApiRequest) -> Response:
     """Get the status of the database and the cluster members as this member sees it. Works without quorum."""
     return sync(await status.describe(request.node, request.services.storage, request.services.images))
 
 
-@blueprint.api_route("POST", "/internal/cluster/accept", allow_untrusted=True, body=JoinPayload)
+@blueprint.api_route(
+    "POST", "/internal/cluster/accept", permission=Permission.ADMIN, allow_untrusted=True, body=JoinPayload
+)
 async def accept_member(request: ApiRequest) -> Response:
     """Accept a joining server that is trusted or knows the trust password.
 
@@ -110,14 +113,14 @@ async def accept_member(request: ApiRequest) -> Response:
     return sync(await request.services.cluster.accept(joiner, request.caller.peer.certificate, check_both))
 
 
-@blueprint.api_route("GET", "/internal/cluster/digest")
+@blueprint.api_route("GET", "/internal/cluster/digest", permission=Permission.ADMIN)
 async def show_digest(request: ApiRequest) -> Response:
     """Get this member's applied log index and a digest of its database, for comparison with other members."""
     state = request.node.log.state
     return sync({"index": state.index, "digest": await trio.to_thread.run_sync(state.digest)})
 
 
-@blueprint.api_route("POST", "/internal/cluster/refetch", allow_untrusted=True)
+@blueprint.api_route("POST", "/internal/cluster/refetch", permission=Permission.ADMIN, allow_untrusted=True)
 async def record_database_loss(request: ApiRequest) -> Response:
     """Demote the calling member, which has lost its database, so that it can resynchronize.
 
@@ -132,7 +135,7 @@ async def record_database_loss(request: ApiRequest) -> Response:
     return sync(await request.services.cluster.begin_resync(request.caller.member, request.query.get("life")))
 
 
-@blueprint.api_route("POST", "/internal/cluster/drop", body=Drop)
+@blueprint.api_route("POST", "/internal/cluster/drop", permission=Permission.ADMIN, body=Drop)
 async def drop_member(request: ApiRequest) -> Response:
     """Abort a failed join. Only cluster members, including the joining one, may call this."""
     body = await request.json(Drop)

@@ -4,6 +4,7 @@ import re
 
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import ApiBlueprint
@@ -14,7 +15,9 @@ from lxdnode.node.store.lifecycle_events import attribute_to
 blueprint = ApiBlueprint("internal_moves", __name__)
 
 
-@blueprint.api_route("POST", "/internal/containers/<id>/receive", long_running=True, body=HandoverRequest)
+@blueprint.api_route(
+    "POST", "/internal/containers/<id>/receive", permission=Permission.ADMIN, long_running=True, body=HandoverRequest
+)
 async def receive_container(request: ApiRequest) -> Response:
     """Fetch a container from the calling member and take ownership of it. Responds when the move is done."""
     if request.caller.member is None:
@@ -25,7 +28,7 @@ async def receive_container(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/internal/containers/<id>/volume")
+@blueprint.api_route("GET", "/internal/containers/<id>/volume", permission=Permission.ADMIN)
 async def send_volume(request: ApiRequest) -> Response:
     """Stream the volume of a container that is being moved, or that of its snapshot `snapshot`."""
     if request.caller.member is None:
@@ -35,7 +38,7 @@ async def send_volume(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/internal/containers/<id>/files", websocket=True)
+@blueprint.api_route("GET", "/internal/containers/<id>/files", permission=Permission.ADMIN, websocket=True)
 async def send_files(request: ApiRequest) -> None:
     """Send a running container's volume by rsync during a live move.
 
@@ -49,7 +52,7 @@ async def send_files(request: ApiRequest) -> None:
     )
 
 
-@blueprint.api_route("GET", "/internal/containers/<id>/volumes")
+@blueprint.api_route("GET", "/internal/containers/<id>/volumes", permission=Permission.ADMIN)
 async def send_volumes(request: ApiRequest) -> Response:
     """Stream the volumes of a moving container and its snapshots from a btrfs or ZFS pool.
 
@@ -65,7 +68,7 @@ async def send_volumes(request: ApiRequest) -> Response:
     return raw(request.services.containers.moves.stream_optimized(request.arguments["id"], move, last, nested))
 
 
-@blueprint.api_route("POST", "/internal/volumes/<id>/release", long_running=True)
+@blueprint.api_route("POST", "/internal/volumes/<id>/release", permission=Permission.ADMIN, long_running=True)
 async def release_volume(request: ApiRequest) -> Response:
     """Release a volume on shared storage from this member, so that the calling member can use it."""
     if request.caller.member is None:

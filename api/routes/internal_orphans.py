@@ -3,6 +3,7 @@
 import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import sync
 from lxdnode.api.route import ApiBlueprint
@@ -16,14 +17,14 @@ class OrphanSelection(msgspec.Struct):
     names: list[str] = []
 
 
-@blueprint.api_route("GET", "/internal/unknown")
+@blueprint.api_route("GET", "/internal/unknown", permission=Permission.ADMIN)
 async def list_unknown(request: ApiRequest) -> Response:
     """List this member's orphaned volumes and how each would be recovered."""
     await request.view()
     return sync(await request.services.unknown.scan())
 
 
-@blueprint.api_route("POST", "/internal/unknown/adopt", body=OrphanSelection)
+@blueprint.api_route("POST", "/internal/unknown/adopt", permission=Permission.ADMIN, body=OrphanSelection)
 async def adopt(request: ApiRequest) -> Response:
     """Recover orphaned volumes as containers, snapshots and custom volumes, reporting any error per volume."""
     return sync(
@@ -31,7 +32,7 @@ async def adopt(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", "/internal/unknown/forget", body=OrphanSelection)
+@blueprint.api_route("POST", "/internal/unknown/forget", permission=Permission.ADMIN, body=OrphanSelection)
 async def forget(request: ApiRequest) -> Response:
     """Delete the selected orphaned volumes."""
     return sync(await request.services.unknown.forget((await request.json(OrphanSelection)).names))

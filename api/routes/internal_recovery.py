@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw, sync
 from lxdnode.api.route import ApiBlueprint
@@ -16,7 +17,7 @@ BACKUP_LIMIT = 1 << 30
 """Maximum size in bytes of a database backup to restore. It never contains image or container data."""
 
 
-@blueprint.api_route("GET", "/internal/cluster/standing", allow_untrusted=True)
+@blueprint.api_route("GET", "/internal/cluster/standing", permission=Permission.ADMIN, allow_untrusted=True)
 async def show_log_position(request: ApiRequest) -> Response:
     """Get this member's Raft log position, which surviving members compare during a recovery.
 
@@ -27,7 +28,7 @@ async def show_log_position(request: ApiRequest) -> Response:
     return sync(_recovery(request).raft_position())
 
 
-@blueprint.api_route("GET", "/internal/cluster/recover")
+@blueprint.api_route("GET", "/internal/cluster/recover", permission=Permission.ADMIN)
 async def show_losses(request: ApiRequest) -> Response:
     """List the objects that would be lost by recovering the cluster from this member.
 
@@ -39,7 +40,7 @@ async def show_losses(request: ApiRequest) -> Response:
     return sync(_recovery(request).losses())
 
 
-@blueprint.api_route("POST", "/internal/cluster/recover")
+@blueprint.api_route("POST", "/internal/cluster/recover", permission=Permission.ADMIN)
 async def recover(request: ApiRequest) -> Response:
     """Recover from loss of quorum by restarting the cluster database from this member's copy.
 
@@ -48,7 +49,7 @@ async def recover(request: ApiRequest) -> Response:
     return sync(await _recovery(request).recover())
 
 
-@blueprint.api_route("GET", "/internal/cluster/backup")
+@blueprint.api_route("GET", "/internal/cluster/backup", permission=Permission.ADMIN)
 async def back_up(request: ApiRequest) -> Response:
     """Download an online backup of the cluster database as one checksummed file."""
     await request.view()
@@ -62,7 +63,7 @@ async def back_up(request: ApiRequest) -> Response:
     return raw(body())
 
 
-@blueprint.api_route("POST", "/internal/cluster/restore")
+@blueprint.api_route("POST", "/internal/cluster/restore", permission=Permission.ADMIN)
 async def restore(request: ApiRequest) -> Response:
     """Restore the cluster database from a backup, in a new epoch. `?dry_run=1` only lists what would be dropped."""
     data = await request.body(BACKUP_LIMIT)

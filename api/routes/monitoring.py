@@ -1,8 +1,10 @@
 """The /1.0/metrics, /healthz and /readyz endpoints. None of them waits for the cluster."""
 
+import msgspec
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw
 from lxdnode.api.route import ApiBlueprint
@@ -23,21 +25,33 @@ def _may_read_metrics(request: ApiRequest) -> bool:
     )
 
 
-@blueprint.api_route("GET", "/1.0/metrics", allow_if=_may_read_metrics, extension="metrics", target=True)
+@blueprint.api_route(
+    "GET", "/1.0/metrics", permission=Permission.CLIENT, allow_if=_may_read_metrics, extension="metrics", target=True
+)
 async def show_metrics(request: ApiRequest) -> Response:
-    """Get the metrics of a member and its running containers, in Prometheus's text format."""
+    """Get the metrics of a member and its running containers, in Prometheus's text format.
+
+    With `project`, and for a restricted certificate, the response has only the metrics of containers in those projects.
+    """
+    if not request.caller.trusted and request.caller.member is None:
+        allowed = request.node.trust.metrics_projects(request.caller.peer)
+        request.caller = msgspec.structs.replace(request.caller, projects=allowed)
+    projects = request.caller.projects
+    if request.query.get("project"):
+        request.require_project(request.project)
+        projects = frozenset({request.project})
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
-    return raw(await request.services.metrics.scrape(), content_type=CONTENT_TYPE)
+    return raw(await request.services.metrics.scrape(projects), content_type=CONTENT_TYPE)
 
 
-@blueprint.api_route("GET", "/healthz", allow_untrusted=True, needs_slot=False)
+@blueprint.api_route("GET", "/healthz", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False)
 async def show_health(request: ApiRequest) -> Response:
     """Check that the daemon responds. The result is always 200."""
     return _probe_response("")
 
 
-@blueprint.api_route("GET", "/readyz", allow_untrusted=True, needs_slot=False)
+@blueprint.api_route("GET", "/readyz", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False)
 async def show_readiness(request: ApiRequest) -> Response:
     """Check that this member can accept changes: 200 if so, otherwise 503 with the reason."""
     return _probe_response("shutting down" if request.is_shutting_down else unready_reason(request.node))

@@ -8,6 +8,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -35,15 +36,18 @@ from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("networks", __name__)
 
+_PUBLIC_KEYS = frozenset({"bridge.mtu", "dns.domain", "ipv4.address", "ipv4.nat", "ipv6.address", "ipv6.nat"})
+"""The keys that restricted clients see. Their containers can observe these values anyway."""
 
-@blueprint.api_route("GET", "/1.0/networks", extension="network", response=list[Network])
+
+@blueprint.api_route("GET", "/1.0/networks", permission=Permission.PROJECT, extension="network", response=list[Network])
 async def list_networks(request: ApiRequest) -> Response:
     """List the managed networks, sorted by name, followed by this host's unmanaged interfaces.
 
-    Returns URLs or, with `recursion`, objects.
+    Returns URLs or, with `recursion`, objects. Restricted clients see only managed networks and their addresses.
     """
     view = await request.view()
-    is_visible = partial(restrictions.allows_network, view, get_project(view, request.project))
+    is_visible = partial(_is_visible, request, view)
     records = (record for _id, record in view.all(NETWORKS) if record.phase != "deleting")
     managed = {record.name: record for record in records if is_visible(record.name)}
     host_interfaces = [one for one in await request.services.networks.interfaces.read() if is_visible(one.name)]
@@ -57,7 +61,15 @@ async def list_networks(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", "/1.0/networks", extension="network", target=True, body=NetworksPost, idempotent=True)
+@blueprint.api_route(
+    "POST",
+    "/1.0/networks",
+    permission=Permission.ADMIN,
+    extension="network",
+    target=True,
+    body=NetworksPost,
+    idempotent=True,
+)
 async def create_network(request: ApiRequest) -> Response:
     """Create a network on all members, or with `target`, define it as pending on one member."""
     body = await request.json(NetworksPost)
@@ -78,7 +90,9 @@ async def create_network(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("GET", "/1.0/networks/<name>", extension="network", target=True, response=Network)
+@blueprint.api_route(
+    "GET", "/1.0/networks/<name>", permission=Permission.PROJECT, extension="network", target=True, response=Network
+)
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
     view, name = await request.view(), _name(request)
@@ -86,26 +100,41 @@ async def show_network(request: ApiRequest) -> Response:
     if network_db.find_id(view, name) is not None:
         target = request.target(view)
         record = view.get_by_name(NETWORKS, name)[1]
-        return sync(_managed(request, view, record, target, used), etag=_etag(request, view, record, target))
+        etag = _etag(request, view, record, target) if request.caller.is_admin else None
+        return sync(_managed(request, view, record, target, used), etag=etag)
     unmanaged = _unmanaged(await _interface(name, f"Network '{name}' not found"), used)
     return sync(unmanaged, etag=etag_of([unmanaged.name, False, unmanaged.type, "", {}]))
 
 
-@blueprint.api_route("PUT", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, idempotent=True)
+@blueprint.api_route(
+    "PUT",
+    "/1.0/networks/<name>",
+    permission=Permission.ADMIN,
+    extension="network",
+    target=True,
+    body=NetworkPut,
+    idempotent=True,
+)
 async def replace_network(request: ApiRequest) -> Response:
     """Replace a network's description and config. Omitted fields become empty."""
     return await _change(request, merges=False)
 
 
 @blueprint.api_route(
-    "PATCH", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, idempotent=True
+    "PATCH",
+    "/1.0/networks/<name>",
+    permission=Permission.ADMIN,
+    extension="network",
+    target=True,
+    body=NetworkPut,
+    idempotent=True,
 )
 async def patch_network(request: ApiRequest) -> Response:
     """Update a network, merging config by key. Omitted fields are unchanged."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("POST", "/1.0/networks/<name>", extension="network", body=NetworkPost)
+@blueprint.api_route("POST", "/1.0/networks/<name>", permission=Permission.ADMIN, extension="network", body=NetworkPost)
 async def rename_network(request: ApiRequest) -> Response:
     """Rename a network. This is possible only on a server with a single member."""
     body = await request.json(NetworkPost)
@@ -113,7 +142,9 @@ async def rename_network(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/networks/<name>", extension="network", idempotent=True)
+@blueprint.api_route(
+    "DELETE", "/1.0/networks/<name>", permission=Permission.ADMIN, extension="network", idempotent=True
+)
 async def delete_network(request: ApiRequest) -> Response:
     """Delete an unused network from all members."""
     id = await request.transact(lambda tx: network_db.remove(tx, _name(request)))
@@ -121,14 +152,27 @@ async def delete_network(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/1.0/networks/<name>/leases", extension="network_leases", response=list[Lease])
+@blueprint.api_route(
+    "GET",
+    "/1.0/networks/<name>/leases",
+    permission=Permission.PROJECT,
+    extension="network_leases",
+    response=list[Lease],
+)
 async def list_leases(request: ApiRequest) -> Response:
     """List a network's DHCP leases: the static ones of all members and the dynamic ones of this member."""
     await request.view()
     return sync(request.services.networks.leases(_name(request), request.project))
 
 
-@blueprint.api_route("GET", "/1.0/networks/<name>/state", extension="network_state", target=True, response=NetworkState)
+@blueprint.api_route(
+    "GET",
+    "/1.0/networks/<name>/state",
+    permission=Permission.PROJECT,
+    extension="network_state",
+    target=True,
+    response=NetworkState,
+)
 async def show_state(request: ApiRequest) -> Response:
     """Get the addresses and counters of a managed or unmanaged network interface on a member."""
     if (target := request.other_target(await request.view())) is not None:
@@ -145,10 +189,16 @@ async def show_state(request: ApiRequest) -> Response:
     return sync(NetworkState(addresses, counters, interface.hwaddr, interface.mtu, state, interface.kind))
 
 
+def _is_visible(request: ApiRequest, view: View, name: str) -> bool:
+    """Return whether the request's project may use a network. Only administrators see the host's own interfaces."""
+    is_allowed = restrictions.allows_network(view, get_project(view, request.project), name)
+    return is_allowed and (request.caller.is_admin or network_db.find_id(view, name) is not None)
+
+
 def _name(request: ApiRequest) -> str:
-    """Return the name of the network in the URL, or raise NotFound if the project's restrictions hide it."""
+    """Return the name of the network in the URL, or raise NotFound if it is hidden from the request."""
     view, name = request.node.store.view(), request.arguments["name"]
-    if not restrictions.allows_network(view, get_project(view, request.project), name):
+    if not _is_visible(request, view, name):
         raise NotFound(f"Network '{name}' not found")
     return name
 
@@ -213,12 +263,13 @@ def _used_by(containers: list[str]) -> list[str]:
 
 
 def _managed(request: ApiRequest, view: View, record: Record, target: int | None, used: list[str]) -> Network:
+    config = network_db.visible_config(view, record, request.node.member, target)
     return Network(
-        config=network_db.visible_config(view, record, request.node.member, target),
+        config={key: value for key, value in config.items() if request.caller.is_admin or key in _PUBLIC_KEYS},
         description=record.description,
         name=record.name,
         type="bridge",
-        used_by=_used_by(used),
+        used_by=request.caller.visible_urls(_used_by(used)),
         managed=True,
         status=definition_db.status(record),
         locations=definition_db.locations(record, view),

@@ -9,6 +9,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
@@ -17,7 +18,8 @@ from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
 from lxdnode.node.members.db import find_member
-from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, lost_operation, parse_id
+from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, Operation, lost_operation, parse_id
+from lxdnode.node.operations.visibility import redact_operation
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 blueprint = ApiBlueprint("operations", __name__)
@@ -27,20 +29,26 @@ _ROLLBACK_WAIT = 10.0
 """Seconds that a cancellation request waits for the rollback, which then continues in the background."""
 
 
-@blueprint.api_route("GET", "/1.0/operations")
+@blueprint.api_route("GET", "/1.0/operations", permission=Permission.PROJECT_LIST)
 async def list_operations(request: ApiRequest) -> Response:
     """List a project's operations on all reachable members, by status, as URLs or, with `recursion`, as objects.
 
-    A cluster member gets this member's operations in all projects, each with a `project` field.
+    A cluster member gets this member's operations in all projects, each with `project` and `author` fields.
     """
-    rendered = [operation.render() | {"project": operation.project} for operation in request.node.operations.all()]
+    rendered = [one.render() | {"project": one.project, "author": one.author} for one in request.node.operations.all()]
     if request.caller.member is None:
         rendered += await request.services.feeds.operations()
-        rendered += [
-            TokenOperation(*item).render() | {"project": DEFAULT_PROJECT}
-            for item in tokens.list_valid(await request.view()).items()
+        if request.caller.is_admin:
+            rendered += [
+                TokenOperation(id, token).render() | {"project": DEFAULT_PROJECT, "author": token.issuer}
+                for id, token in tokens.list_valid(await request.view()).items()
+            ]
+        listed = [(item.pop("project"), item.pop("author"), item) for item in rendered]
+        rendered = [
+            redact_operation(item, author, request.caller)
+            for project, author, item in listed
+            if request.includes(project)
         ]
-        rendered = [item for item in rendered if item.pop("project") == request.project or request.all_projects]
     by_status: dict[str, list[Any]] = {}
     for operation in rendered:
         item = operation if request.recursion else f"/1.0/operations/{operation['id']}"
@@ -48,15 +56,17 @@ async def list_operations(request: ApiRequest) -> Response:
     return sync(by_status)
 
 
-@blueprint.api_route("GET", "/1.0/operations/<id>", needs_project=False)
+@blueprint.api_route("GET", "/1.0/operations/<id>", permission=Permission.CLIENT, needs_project=False)
 async def show_operation(request: ApiRequest) -> Response:
     """Get an operation. A finished operation remains available until its result is evicted."""
     if token := await _trust_token(request):
         return sync(token.render())
-    return _foreign_operation_response(request) or sync(request.node.operations.get(request.arguments["id"]).render())
+    return _foreign_operation_response(request) or sync(_render(request, _find(request)))
 
 
-@blueprint.api_route("DELETE", "/1.0/operations/<id>", long_running=True, needs_project=False)
+@blueprint.api_route(
+    "DELETE", "/1.0/operations/<id>", permission=Permission.CLIENT, long_running=True, needs_project=False
+)
 async def cancel_operation(request: ApiRequest) -> Response:
     """Cancel a running operation, or revoke a token."""
     if token := await _trust_token(request):
@@ -64,7 +74,10 @@ async def cancel_operation(request: ApiRequest) -> Response:
         return empty()
     if elsewhere := _foreign_operation_response(request):
         return elsewhere
-    operation = request.node.operations.get(request.arguments["id"])
+    operation = _find(request)
+    if not request.caller.owns(operation.author):
+        request.require_admin("cancelling another client's operation")
+    request.query["project"] = operation.project  # For the event. The client may have named any project, or none.
     operation.cancel()
     # `lxc` exits on this response, and its user may repeat the command at once.
     await operation.wait(_ROLLBACK_WAIT)
@@ -83,19 +96,33 @@ def _has_secret(request: ApiRequest) -> bool:
     return any(operation.has_secret(request.query.get("secret", "")) for operation in matching)
 
 
-@blueprint.api_route("GET", "/1.0/operations/<id>/wait", long_running=True, allow_if=_has_secret, needs_project=False)
+@blueprint.api_route(
+    "GET",
+    "/1.0/operations/<id>/wait",
+    permission=Permission.CLIENT,
+    long_running=True,
+    allow_if=_has_secret,
+    needs_project=False,
+)
 async def wait_for_operation(request: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
     if token := await _trust_token(request):
         return sync((await _wait_for_token(request, token)).render())
     if elsewhere := _foreign_operation_response(request):
         return elsewhere
-    operation = request.node.operations.get(request.arguments["id"])
+    operation = _find(request)
     await operation.wait(_timeout(request.query.get("timeout", "")))
-    return sync(operation.render())
+    return sync(_render(request, operation))
 
 
-@blueprint.api_route("GET", "/1.0/operations/<id>/websocket", websocket=True, allow_untrusted=True, needs_project=False)
+@blueprint.api_route(
+    "GET",
+    "/1.0/operations/<id>/websocket",
+    permission=Permission.CLIENT,
+    websocket=True,
+    allow_untrusted=True,
+    needs_project=False,
+)
 async def connect_operation(request: ApiRequest) -> None:
     """Connect to one of an operation's websockets. The `secret` parameter authorizes the client."""
     secret = request.query.get("secret", "")
@@ -117,10 +144,23 @@ async def connect_operation(request: ApiRequest) -> None:
     await operation.sockets.attach(secret, request.socket)
 
 
+def _find(request: ApiRequest) -> Operation:
+    """Return this member's operation with the ID in the request's path.
+
+    Raises:
+        NotFound: There is no such operation in the caller's projects.
+    """
+    return request.node.operations.get(request.arguments["id"], request.caller.projects)
+
+
+def _render(request: ApiRequest, operation: Operation) -> dict[str, Any]:
+    return redact_operation(operation.render(), operation.author, request.caller)
+
+
 async def _trust_token(request: ApiRequest) -> TokenOperation | None:
-    """Return the trust token whose ID is in the request's path, or None if that is no valid token's ID."""
+    """Return the trust token whose ID is in the request's path, or None. Only administrators see tokens."""
     id = request.arguments["id"]
-    token = None if parse_id(id) else tokens.list_valid(await request.view()).get(id)
+    token = None if parse_id(id) or not request.caller.is_admin else tokens.list_valid(await request.view()).get(id)
     return TokenOperation(id, token) if token else None
 
 

@@ -6,6 +6,7 @@ from functools import partial
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -25,17 +26,17 @@ Content = Callable[[Record, ProfilePut], Fields]
 """Function that computes a profile's new (description, config, devices) from its record and a request."""
 
 
-@blueprint.api_route("GET", "/1.0/profiles", response=list[Profile])
+@blueprint.api_route("GET", "/1.0/profiles", permission=Permission.PROJECT, response=list[Profile])
 async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     records = list(view.in_project(PROFILES, _project(request)))
     if request.recursion:
-        return sync([_render(view, id, record) for id, record in records])
+        return sync([_render(request, view, id, record) for id, record in records])
     return sync([profile_url(record.project, record.name) for _id, record in records])
 
 
-@blueprint.api_route("POST", "/1.0/profiles", body=ProfilesPost, idempotent=True)
+@blueprint.api_route("POST", "/1.0/profiles", permission=Permission.EDIT_PROFILES, body=ProfilesPost, idempotent=True)
 async def create_profile(request: ApiRequest) -> Response:
     """Create a profile."""
     body = await request.json(ProfilesPost)
@@ -50,27 +51,38 @@ async def create_profile(request: ApiRequest) -> Response:
     return created(profile_url(_project(request), body.name))
 
 
-@blueprint.api_route("GET", "/1.0/profiles/<name>", response=Profile)
+@blueprint.api_route("GET", "/1.0/profiles/<name>", permission=Permission.PROJECT, response=Profile)
 async def show_profile(request: ApiRequest) -> Response:
     """Get a profile and its ETag."""
     view = await request.view()
     id, record = view.get_by_name(PROFILES, request.arguments["name"], _project(request))
-    return sync(_render(view, id, record), etag=_etag(record))
+    return sync(_render(request, view, id, record), etag=_etag(record))
 
 
-@blueprint.api_route("PUT", "/1.0/profiles/<name>", body=ProfilePut, idempotent=True)
+@blueprint.api_route(
+    "PUT", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, body=ProfilePut, idempotent=True
+)
 async def replace_profile(request: ApiRequest) -> Response:
     """Replace a profile's description, config and devices. Omitted fields become empty."""
     return await _change(request, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
 
 
-@blueprint.api_route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut, idempotent=True)
+@blueprint.api_route(
+    "PATCH",
+    "/1.0/profiles/<name>",
+    permission=Permission.EDIT_PROFILES,
+    extension="patch",
+    body=ProfilePut,
+    idempotent=True,
+)
 async def patch_profile(request: ApiRequest) -> Response:
     """Update a profile, merging config by key and devices by name. Omitted fields are unchanged."""
     return await _change(request, _merged)
 
 
-@blueprint.api_route("POST", "/1.0/profiles/<name>", body=ProfilePost, idempotent=True)
+@blueprint.api_route(
+    "POST", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, body=ProfilePost, idempotent=True
+)
 async def rename_profile(request: ApiRequest) -> Response:
     """Rename a profile."""
     body = await request.json(ProfilePost)
@@ -78,7 +90,7 @@ async def rename_profile(request: ApiRequest) -> Response:
     return created(profile_url(_project(request), body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/profiles/<name>", idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, idempotent=True)
 async def delete_profile(request: ApiRequest) -> Response:
     """Delete a profile that no container uses."""
     await request.transact(lambda tx: profile_db.remove(tx, _project(request), request.arguments["name"]))
@@ -135,6 +147,6 @@ def _project(request: ApiRequest) -> str:
     return request.project_for(PROFILES_FEATURE)
 
 
-def _render(view: View, id: str, record: Record) -> Profile:
+def _render(request: ApiRequest, view: View, id: str, record: Record) -> Profile:
     used_by = [container_url(user.project, user.name) for _, user in profile_db.containers_using(view, id)]
-    return Profile(record.name, record.description, record.config, record.devices, used_by)
+    return Profile(record.name, record.description, record.config, record.devices, request.caller.visible_urls(used_by))

@@ -5,6 +5,7 @@ They ignore `?project`, so that a client can switch away from a current project 
 
 from quart.wrappers import Response
 
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
@@ -19,16 +20,29 @@ from lxdnode.node.store.tables import Tx, View
 blueprint = ApiBlueprint("projects", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/projects", response=list[Project], extension="projects", needs_project=False)
+@blueprint.api_route(
+    "GET",
+    "/1.0/projects",
+    permission=Permission.CLIENT,
+    response=list[Project],
+    extension="projects",
+    needs_project=False,
+)
 async def list_projects(request: ApiRequest) -> Response:
     """List the projects sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    names = project_names(view)
+    names = filter(request.caller.may_access, project_names(view))
     return sync([_render(view, get_project(view, name)) if request.recursion else _url(name) for name in names])
 
 
 @blueprint.api_route(
-    "POST", "/1.0/projects", body=ProjectsPost, idempotent=True, extension="projects", needs_project=False
+    "POST",
+    "/1.0/projects",
+    permission=Permission.ADMIN,
+    body=ProjectsPost,
+    idempotent=True,
+    extension="projects",
+    needs_project=False,
 )
 async def create_project(request: ApiRequest) -> Response:
     """Create a project. It gets its own images, profiles and volumes unless `features.*` says otherwise."""
@@ -37,7 +51,14 @@ async def create_project(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("GET", "/1.0/projects/<name>", response=Project, extension="projects", needs_project=False)
+@blueprint.api_route(
+    "GET",
+    "/1.0/projects/<name>",
+    permission=Permission.PROJECT_IN_PATH,
+    response=Project,
+    extension="projects",
+    needs_project=False,
+)
 async def show_project(request: ApiRequest) -> Response:
     """Get a project and its ETag."""
     view = await request.view()
@@ -46,7 +67,13 @@ async def show_project(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT", "/1.0/projects/<name>", body=ProjectPut, idempotent=True, extension="projects", needs_project=False
+    "PUT",
+    "/1.0/projects/<name>",
+    permission=Permission.ADMIN,
+    body=ProjectPut,
+    idempotent=True,
+    extension="projects",
+    needs_project=False,
 )
 async def replace_project(request: ApiRequest) -> Response:
     """Replace a project's description and config. Omitted fields become empty."""
@@ -54,14 +81,27 @@ async def replace_project(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH", "/1.0/projects/<name>", body=ProjectPut, idempotent=True, extension="projects", needs_project=False
+    "PATCH",
+    "/1.0/projects/<name>",
+    permission=Permission.ADMIN,
+    body=ProjectPut,
+    idempotent=True,
+    extension="projects",
+    needs_project=False,
 )
 async def patch_project(request: ApiRequest) -> Response:
     """Update a project, merging config by key. Omitted fields are unchanged."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("POST", "/1.0/projects/<name>", body=ProjectPost, extension="projects", needs_project=False)
+@blueprint.api_route(
+    "POST",
+    "/1.0/projects/<name>",
+    permission=Permission.ADMIN,
+    body=ProjectPost,
+    extension="projects",
+    needs_project=False,
+)
 async def rename_project(request: ApiRequest) -> Response:
     """Rename an empty project. The response is an operation that does nothing, because LXD's clients expect one."""
     body = await request.json(ProjectPost)
@@ -81,7 +121,14 @@ async def rename_project(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("DELETE", "/1.0/projects/<name>", idempotent=True, extension="projects", needs_project=False)
+@blueprint.api_route(
+    "DELETE",
+    "/1.0/projects/<name>",
+    permission=Permission.ADMIN,
+    idempotent=True,
+    extension="projects",
+    needs_project=False,
+)
 async def delete_project(request: ApiRequest) -> Response:
     """Delete an empty project."""
     await request.transact(lambda tx: project_db.remove(tx, request.arguments["name"]))
@@ -89,7 +136,12 @@ async def delete_project(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/projects/<name>/state", response=ProjectState, extension="project_usage", needs_project=False
+    "GET",
+    "/1.0/projects/<name>/state",
+    permission=Permission.PROJECT_IN_PATH,
+    response=ProjectState,
+    extension="project_usage",
+    needs_project=False,
 )
 async def show_project_state(request: ApiRequest) -> Response:
     """Get the limits of a project, and how much of each is allocated."""

@@ -7,6 +7,7 @@ from quart.wrappers import Response
 from lxdnode.api import config_metadata
 from lxdnode.api.extensions import ADVERTISED
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -22,15 +23,15 @@ from lxdnode.node.store.tables import View
 blueprint = ApiBlueprint("server", __name__)
 
 
-@blueprint.api_route("ANY", "/", allow_untrusted=True)
+@blueprint.api_route("ANY", "/", permission=Permission.CLIENT, allow_untrusted=True)
 async def list_versions(request: ApiRequest) -> Response:
     """List the supported API versions."""
     return sync(["/1.0"])
 
 
-@blueprint.api_route("GET", "/1.0", allow_untrusted=True, needs_slot=False, target=True)
+@blueprint.api_route("GET", "/1.0", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False, target=True)
 async def show_server(request: ApiRequest) -> Response:
-    """Get the server's API information. Trusted clients also get its configuration and environment."""
+    """Get the server's API information. Trusted clients also get its environment, administrators its configuration."""
     # LXD renamed the authentication method along with its configuration key.
     names = {"candid": request.node.logins.server, "macaroons": request.node.settings.get("core.macaroon.endpoint")}
     info = {
@@ -45,7 +46,7 @@ async def show_server(request: ApiRequest) -> Response:
         return sync(info)
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
-    config = render(request.node.settings.all())
+    config = render(request.node.settings.all()) if request.caller.is_admin else {}
     return sync(
         info | {"config": config, "environment": _environment(request) | {"project": request.project}},
         etag=etag_of(config),
@@ -67,25 +68,31 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
     )
 
 
-@blueprint.api_route("GET", "/1.0/metadata/configuration", extension="metadata_configuration")
+@blueprint.api_route(
+    "GET", "/1.0/metadata/configuration", permission=Permission.CLIENT, extension="metadata_configuration"
+)
 async def show_configuration_metadata(request: ApiRequest) -> Response:
     """Get the type, default and description of every configuration key."""
     return sync(config_metadata.describe_all())
 
 
-@blueprint.api_route("PUT", "/1.0", target=True, body=ServerPut, idempotent=True)
+@blueprint.api_route("PUT", "/1.0", permission=Permission.ADMIN, target=True, body=ServerPut, idempotent=True)
 async def replace_configuration(request: ApiRequest) -> Response:
     """Replace the server configuration. Omitted keys are reset to their defaults."""
     return await _change(request, replace=True)
 
 
-@blueprint.api_route("PATCH", "/1.0", extension="patch", target=True, body=ServerPut, idempotent=True)
+@blueprint.api_route(
+    "PATCH", "/1.0", permission=Permission.ADMIN, extension="patch", target=True, body=ServerPut, idempotent=True
+)
 async def patch_configuration(request: ApiRequest) -> Response:
     """Update the given keys of the server configuration."""
     return await _change(request, replace=False)
 
 
-@blueprint.api_route("GET", "/1.0/resources", extension="resources", target=True, response=Inventory)
+@blueprint.api_route(
+    "GET", "/1.0/resources", permission=Permission.ADMIN, extension="resources", target=True, response=Inventory
+)
 async def show_resources(request: ApiRequest) -> Response:
     """Get a member's hardware: CPUs, memory, GPUs, network cards, disks, USB and PCI devices, and DMI data."""
     if (target := request.other_target(await request.view())) is not None:

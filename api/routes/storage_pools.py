@@ -5,6 +5,7 @@ from urllib.parse import quote
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -20,7 +21,9 @@ from lxdnode.node.store.tables import Tx, View
 blueprint = ApiBlueprint("storage_pools", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/storage-pools", extension="storage", response=list[Pool])
+@blueprint.api_route(
+    "GET", "/1.0/storage-pools", permission=Permission.PROJECT, extension="storage", response=list[Pool]
+)
 async def list_pools(request: ApiRequest) -> Response:
     """List the storage pools sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -32,7 +35,15 @@ async def list_pools(request: ApiRequest) -> Response:
     return sync([_url(record.name) for _id, record in pools])
 
 
-@blueprint.api_route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost, idempotent=True)
+@blueprint.api_route(
+    "POST",
+    "/1.0/storage-pools",
+    permission=Permission.ADMIN,
+    extension="storage",
+    target=True,
+    body=PoolsPost,
+    idempotent=True,
+)
 async def create_pool(request: ApiRequest) -> Response:
     """Create a storage pool on all members, or with `target`, define it as pending on one member."""
     body = await request.json(PoolsPost)
@@ -50,17 +61,29 @@ async def create_pool(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("GET", "/1.0/storage-pools/<name>", extension="storage", target=True, response=Pool)
+@blueprint.api_route(
+    "GET", "/1.0/storage-pools/<name>", permission=Permission.PROJECT, extension="storage", target=True, response=Pool
+)
 async def show_pool(request: ApiRequest) -> Response:
-    """Get a storage pool and its ETag. Member-specific keys are included only with `target`."""
+    """Get a storage pool and its ETag. Member-specific keys are included only with `target`.
+
+    Restricted clients do not see the configuration.
+    """
     view = await request.view()
     id, record = view.get_by_name(POOLS, request.arguments["name"])
     target = request.target(view)
-    return sync(_render(request, view, id, record, target), etag=_etag(request, view, record, target))
+    etag = _etag(request, view, record, target) if request.caller.is_admin else None
+    return sync(_render(request, view, id, record, target), etag=etag)
 
 
 @blueprint.api_route(
-    "PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, idempotent=True
+    "PUT",
+    "/1.0/storage-pools/<name>",
+    permission=Permission.ADMIN,
+    extension="storage",
+    target=True,
+    body=PoolPut,
+    idempotent=True,
 )
 async def replace_pool(request: ApiRequest) -> Response:
     """Replace a storage pool's description and config, or with `target`, that member's keys.
@@ -71,14 +94,22 @@ async def replace_pool(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, idempotent=True
+    "PATCH",
+    "/1.0/storage-pools/<name>",
+    permission=Permission.ADMIN,
+    extension="storage",
+    target=True,
+    body=PoolPut,
+    idempotent=True,
 )
 async def patch_pool(request: ApiRequest) -> Response:
     """Update a storage pool, merging config by key. Omitted fields are unchanged."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("DELETE", "/1.0/storage-pools/<name>", extension="storage", idempotent=True)
+@blueprint.api_route(
+    "DELETE", "/1.0/storage-pools/<name>", permission=Permission.ADMIN, extension="storage", idempotent=True
+)
 async def delete_pool(request: ApiRequest) -> Response:
     """Delete an unused storage pool from all members."""
     name = request.arguments["name"]
@@ -99,7 +130,12 @@ async def delete_pool(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/storage-pools/<name>/resources", extension="resources", target=True, response=Resources
+    "GET",
+    "/1.0/storage-pools/<name>/resources",
+    permission=Permission.PROJECT,
+    extension="resources",
+    target=True,
+    response=Resources,
 )
 async def show_resources(request: ApiRequest) -> Response:
     """Get a storage pool's space and inode usage on one member."""
@@ -158,11 +194,11 @@ def _url(name: str) -> str:
 
 def _render(request: ApiRequest, view: View, id: str, record: Record, target: int | None) -> Pool:
     return Pool(
-        config=pools_db.visible_config(view, record, request.node.member, target),
+        config=pools_db.visible_config(view, record, request.node.member, target) if request.caller.is_admin else {},
         description=record.description,
         name=record.name,
         driver=record.driver,
-        used_by=_used_by(view, id, record, target),
+        used_by=request.caller.visible_urls(_used_by(view, id, record, target)),
         status=definition_db.status(record),
         locations=definition_db.locations(record, view),
     )

@@ -6,6 +6,7 @@ from functools import partial
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
@@ -29,7 +30,9 @@ _ONE = f"{_ALL}/<snapshot>"
 _EXTENSION = "storage_api_volume_snapshots"
 
 
-@blueprint.api_route("GET", _ALL, extension=_EXTENSION, target=True, response=list[VolumeSnapshot])
+@blueprint.api_route(
+    "GET", _ALL, permission=Permission.PROJECT, extension=_EXTENSION, target=True, response=list[VolumeSnapshot]
+)
 async def list_volume_snapshots(request: ApiRequest) -> Response:
     """List a volume's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -42,7 +45,9 @@ async def list_volume_snapshots(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", _ALL, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)
+@blueprint.api_route(
+    "POST", _ALL, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost
+)
 async def create_volume_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a custom volume in a background operation."""
     body, view = await request.json(VolumeSnapshotsPost), await request.view()
@@ -54,7 +59,9 @@ async def create_volume_snapshot(request: ApiRequest) -> Response:
     return _operation(request, member, "Creating", create)
 
 
-@blueprint.api_route("GET", _ONE, extension=_EXTENSION, target=True, response=VolumeSnapshot)
+@blueprint.api_route(
+    "GET", _ONE, permission=Permission.PROJECT, extension=_EXTENSION, target=True, response=VolumeSnapshot
+)
 async def show_volume_snapshot(request: ApiRequest) -> Response:
     """Get a volume snapshot and its ETag."""
     view, name = await request.view(), request.arguments["snapshot"]
@@ -64,20 +71,38 @@ async def show_volume_snapshot(request: ApiRequest) -> Response:
     raise NotFound(f"Snapshot '{name}' of volume '{request.arguments['name']}' not found")
 
 
-@blueprint.api_route("PUT", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut, idempotent=True)
+@blueprint.api_route(
+    "PUT",
+    _ONE,
+    permission=Permission.EDIT_VOLUMES,
+    extension=_EXTENSION,
+    target=True,
+    body=VolumeSnapshotPut,
+    idempotent=True,
+)
 async def replace_volume_snapshot(request: ApiRequest) -> Response:
     """Replace a volume snapshot's description and expiry date. Omitted fields are cleared."""
     body = await request.json(VolumeSnapshotPut)
     return await _change(request, VolumeSnapshotPut(body.description or "", body.expires_at or to_datetime(ZERO_TIME)))
 
 
-@blueprint.api_route("PATCH", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut, idempotent=True)
+@blueprint.api_route(
+    "PATCH",
+    _ONE,
+    permission=Permission.EDIT_VOLUMES,
+    extension=_EXTENSION,
+    target=True,
+    body=VolumeSnapshotPut,
+    idempotent=True,
+)
 async def patch_volume_snapshot(request: ApiRequest) -> Response:
     """Update a volume snapshot's description or expiry date. Omitted fields are unchanged."""
     return await _change(request, await request.json(VolumeSnapshotPut))
 
 
-@blueprint.api_route("POST", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPost)
+@blueprint.api_route(
+    "POST", _ONE, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True, body=VolumeSnapshotPost
+)
 async def rename_volume_snapshot(request: ApiRequest) -> Response:
     """Rename a volume snapshot, or start its migration. Returns an operation."""
     body, view, name = await request.json(VolumeSnapshotPost), await request.view(), request.arguments["snapshot"]
@@ -96,7 +121,7 @@ async def rename_volume_snapshot(request: ApiRequest) -> Response:
     return _operation(request, member, "Renaming", rename)
 
 
-@blueprint.api_route("DELETE", _ONE, extension=_EXTENSION, target=True)
+@blueprint.api_route("DELETE", _ONE, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True)
 async def delete_volume_snapshot(request: ApiRequest) -> Response:
     """Delete a volume snapshot in a background operation."""
     view, name = await request.view(), request.arguments["snapshot"]

@@ -6,6 +6,7 @@ from urllib.parse import quote
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
@@ -25,14 +26,26 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 blueprint = ApiBlueprint("storage_volumes", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/storage-pools/<pool>/volumes", extension="storage", response=list[Volume])
+@blueprint.api_route(
+    "GET",
+    "/1.0/storage-pools/<pool>/volumes",
+    permission=Permission.PROJECT_LIST,
+    extension="storage",
+    response=list[Volume],
+)
 async def list_volumes(request: ApiRequest) -> Response:
     """List a pool's volumes on all members, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     return _list(request, _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"])))
 
 
-@blueprint.api_route("GET", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", response=list[Volume])
+@blueprint.api_route(
+    "GET",
+    "/1.0/storage-pools/<pool>/volumes/<type>",
+    permission=Permission.PROJECT_LIST,
+    extension="storage",
+    response=list[Volume],
+)
 async def list_volumes_of_type(request: ApiRequest) -> Response:
     """List a pool's volumes of one type on this member."""
     kind = volumes_db.check_type(request.arguments["type"])
@@ -42,9 +55,21 @@ async def list_volumes_of_type(request: ApiRequest) -> Response:
     return _list(request, [volume for volume in volumes if volume.type == kind and volume.location == own])
 
 
-@blueprint.api_route("POST", "/1.0/storage-pools/<pool>/volumes", extension="storage", target=True, body=VolumesPost)
 @blueprint.api_route(
-    "POST", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", target=True, body=VolumesPost
+    "POST",
+    "/1.0/storage-pools/<pool>/volumes",
+    permission=Permission.EDIT_VOLUMES,
+    extension="storage",
+    target=True,
+    body=VolumesPost,
+)
+@blueprint.api_route(
+    "POST",
+    "/1.0/storage-pools/<pool>/volumes/<type>",
+    permission=Permission.EDIT_VOLUMES,
+    extension="storage",
+    target=True,
+    body=VolumesPost,
 )
 async def create_volume(request: ApiRequest) -> Response:
     """Create a custom volume on the member `target`, or on this member.
@@ -52,6 +77,7 @@ async def create_volume(request: ApiRequest) -> Response:
     An empty volume is created synchronously. A copy or migration runs as an operation.
     """
     body = await request.json(VolumesPost)
+    request.require_project(body.source.project)
     view = await request.view()
     pool = request.arguments["pool"]
     view.get_by_name(POOLS, pool)
@@ -107,18 +133,24 @@ def _copy(request: ApiRequest, requested: VolumeSource, target: CopyTarget) -> O
 
 
 @blueprint.api_route(
-    "GET", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, response=Volume
+    "GET",
+    "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
+    permission=Permission.PROJECT,
+    extension="storage",
+    target=True,
+    response=Volume,
 )
 async def show_volume(request: ApiRequest) -> Response:
     """Get a volume and its ETag. `target` is required if several members have a volume with that name."""
     view = await request.view()
     volume = find(request, view)
-    return sync(_render(view, request.arguments["pool"], volume), etag=_etag(volume))
+    return sync(_render(request, view, request.arguments["pool"], volume), etag=_etag(volume))
 
 
 @blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<pool>/volumes/<type>/<name>/state",
+    permission=Permission.PROJECT,
     extension="storage_volume_state",
     target=True,
     response=VolumeState,
@@ -133,7 +165,12 @@ async def show_volume_state(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut
+    "PUT",
+    "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
+    permission=Permission.EDIT_VOLUMES,
+    extension="storage",
+    target=True,
+    body=VolumePut,
 )
 async def replace_volume(request: ApiRequest) -> Response:
     """Replace a volume's description and config. Omitted fields become empty.
@@ -144,7 +181,12 @@ async def replace_volume(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut
+    "PATCH",
+    "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
+    permission=Permission.EDIT_VOLUMES,
+    extension="storage",
+    target=True,
+    body=VolumePut,
 )
 async def patch_volume(request: ApiRequest) -> Response:
     """Update a volume, merging config by key. Omitted fields are unchanged."""
@@ -154,6 +196,7 @@ async def patch_volume(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "POST",
     "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
+    permission=Permission.EDIT_VOLUMES,
     extension="storage_api_volume_rename",
     target=True,
     body=VolumePost,
@@ -161,6 +204,7 @@ async def patch_volume(request: ApiRequest) -> Response:
 async def rename_volume(request: ApiRequest) -> Response:
     """Rename a custom volume, or start an operation that moves it to another pool, project or server."""
     body = await request.json(VolumePost)
+    request.require_feature(VOLUMES_FEATURE, body.project)
     if request.arguments["type"] != "custom":
         raise Invalid(f"Renaming storage volumes of type {request.arguments['type']} is not allowed")
     pool = request.arguments["pool"]
@@ -214,7 +258,13 @@ def _move(request: ApiRequest, id: str, pool: str, project: str, name: str) -> O
     )
 
 
-@blueprint.api_route("DELETE", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True)
+@blueprint.api_route(
+    "DELETE",
+    "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
+    permission=Permission.EDIT_VOLUMES,
+    extension="storage",
+    target=True,
+)
 async def delete_volume(request: ApiRequest) -> Response:
     """Delete an unused custom volume, or an image volume, which is recreated on demand."""
     kind = volumes_db.check_type(request.arguments["type"])
@@ -327,27 +377,33 @@ def _is_visible(request: ApiRequest, view: View, volume: Record) -> bool:
     return volume.project == (request.project_for(VOLUMES_FEATURE) if volume.kind == "custom" else request.project)
 
 
+def _is_accessible(request: ApiRequest, view: View, volume: Record) -> bool:
+    """Return whether a volume belongs to any project that the caller may access."""
+    owners = image_db.projects_with(view, volume.name) if volume.kind == "image" else [volume.project]
+    return request.caller.is_admin or any(map(request.caller.may_access, owners))
+
+
 def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:
     """Render the requested projects' volumes and snapshots in a pool, sorted by type, name and member."""
     volumes = list(volumes_db.root_volumes(view, pool.name))
     for id, _volume in volumes_db.all_volumes(view, pool_id):
         volumes += snapshots_db.volume_with_snapshots(view, pool_id, id)
     rendered = [
-        _render(view, pool.name, volume)
+        _render(request, view, pool.name, volume)
         for volume in volumes
-        if request.all_projects or _is_visible(request, view, volume)
+        if (_is_accessible if request.all_projects else _is_visible)(request, view, volume)
     ]
     return sorted(rendered, key=lambda volume: (volume.type, volume.name, volume.location, volume.project))
 
 
-def _render(view: View, pool: str, volume: Record) -> Volume:
+def _render(request: ApiRequest, view: View, pool: str, volume: Record) -> Volume:
     used_by, location = volumes_db.used_by(view, pool, volume), name_of(view, volume.member)
     return Volume(
         volume.config,
         volume.description,
         volume.name,
         volume.kind,
-        used_by,
+        request.caller.visible_urls(used_by),
         location,
         volume.content_type,
         volume.project,

@@ -5,6 +5,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
@@ -23,7 +24,7 @@ class WarningPut(msgspec.Struct):
     status: str = ""
 
 
-@blueprint.api_route("GET", "/1.0/warnings", extension="warnings")
+@blueprint.api_route("GET", "/1.0/warnings", permission=Permission.ADMIN, extension="warnings")
 async def list_warnings(request: ApiRequest) -> Response:
     """Run the health checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
     service = request.services.warnings
@@ -32,14 +33,16 @@ async def list_warnings(request: ApiRequest) -> Response:
     return sync(warnings if request.recursion else [f"/1.0/warnings/{one['uuid']}" for one in warnings])
 
 
-@blueprint.api_route("GET", "/1.0/warnings/<uuid>", extension="warnings")
+@blueprint.api_route("GET", "/1.0/warnings/<uuid>", permission=Permission.ADMIN, extension="warnings")
 async def show_warning(request: ApiRequest) -> Response:
     """Get a warning as of its member's last check."""
     return sync(request.services.warnings.render(await _local_id(request)))
 
 
-@blueprint.api_route("PUT", "/1.0/warnings/<uuid>", extension="warnings", body=WarningPut)
-@blueprint.api_route("PATCH", "/1.0/warnings/<uuid>", extension="warnings", body=WarningPut)
+@blueprint.api_route("PUT", "/1.0/warnings/<uuid>", permission=Permission.ADMIN, extension="warnings", body=WarningPut)
+@blueprint.api_route(
+    "PATCH", "/1.0/warnings/<uuid>", permission=Permission.ADMIN, extension="warnings", body=WarningPut
+)
 async def update_warning(request: ApiRequest) -> Response:
     """Acknowledge a warning, or mark it as new again."""
     status = (await request.json(WarningPut)).status
@@ -55,14 +58,14 @@ async def update_warning(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("DELETE", "/1.0/warnings/<uuid>", extension="warnings")
+@blueprint.api_route("DELETE", "/1.0/warnings/<uuid>", permission=Permission.ADMIN, extension="warnings")
 async def delete_warning(request: ApiRequest) -> Response:
     """Delete a warning. It reappears when its problem recurs or its member's daemon restarts."""
     await request.services.warnings.delete(await _local_id(request))
     return empty()
 
 
-@blueprint.api_route("GET", "/internal/doctor", target=True, response=Report)
+@blueprint.api_route("GET", "/internal/doctor", permission=Permission.ADMIN, target=True, response=Report)
 async def run_doctor(request: ApiRequest) -> Response:
     """Run the health checks on a member and get the findings. Works without quorum."""
     if (target := request.other_target(request.node.store.view())) is not None:

@@ -103,7 +103,8 @@ class Protocol:
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         if self._app.node.logins.applies_to(headers):
             await self._app.node.logins.prepare()
-        if self._client.client is None and self._client.peer.kind == "tls":
+        # A restricted client may have gained projects since its last request, and could lose them during this one.
+        if self._client.peer.kind == "tls" and not (self._client.client and self._client.client.is_admin):
             caller = self._app.node.trust.authenticate(self._client.peer, headers)
             self._client.client = caller if caller and caller.member is None else None
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":

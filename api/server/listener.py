@@ -17,6 +17,7 @@ from lxdnode.node.auth.identity import Caller, Peer
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.settings.keys import TRUSTED_PROXY, plain_address, trusted_proxies
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.raft.node import RaftNode
@@ -211,13 +212,14 @@ class Server:
             self._catch_up_deadline = -math.inf
 
     async def close_revoked(self, log: RaftNode) -> None:
-        """Run a task that closes the connections and cancels the tokens of clients that lose their trust.
+        """Run a task that closes the connections and cancels the tokens of clients that lose any of their access.
 
         Downloads, websockets and tokens are authenticated only once. The events websocket would keep revealing
         the secrets of other users' exec sessions. Runs until cancelled.
         """
         is_still_trusted = self._app.node.trust.is_still_trusted
-        async with log.watch(CERTIFICATES.name, METRICS_CERTIFICATES.name, MEMBERS.name, SETTINGS.name) as changes:
+        tables = (CERTIFICATES, METRICS_CERTIFICATES, PROJECTS, MEMBERS, SETTINGS)
+        async with log.watch(*(table.name for table in tables)) as changes:
             while True:
                 for connection in list(self._connections):
                     if not all(map(is_still_trusted, filter(None, [connection.client, *connection.callers]))):

@@ -10,6 +10,7 @@ class CertificatesPost(msgspec.Struct):
         password: The trust password or a trust token.
         trust_token: A trust token, as Incus and newer LXD clients send it.
         token: Issue a trust token for a client called `name`, instead of adding a certificate.
+        restricted: Limit the certificate to `projects`. A client that presents a token gets the token's restriction.
     """
 
     type: str = ""
@@ -19,14 +20,21 @@ class CertificatesPost(msgspec.Struct):
     trust_token: str = ""
     token: bool = False
     restricted: bool = False
+    projects: list[str] = []
 
 
 class CertificatePut(msgspec.Struct):
-    """Request to update a trusted certificate. PATCH leaves omitted fields unchanged."""
+    """Request to update a trusted certificate. PATCH leaves omitted fields unchanged.
+
+    Attributes:
+        certificate: A PEM certificate that replaces the current one.
+    """
 
     name: str | None = None
     type: str | None = None
-    restricted: bool = False
+    restricted: bool | None = None
+    projects: list[str] | None = None
+    certificate: str = ""
 
 
 class Certificate(msgspec.Struct):
@@ -36,3 +44,5 @@ class Certificate(msgspec.Struct):
     type: str
     certificate: str
     fingerprint: str
+    restricted: bool
+    projects: list[str]

@@ -1,11 +1,14 @@
 """Types that identify a connection's peer and the authenticated caller of a request."""
 
 import pwd
+from collections.abc import Iterable
 from contextvars import ContextVar
 from functools import cache
 from typing import Literal
 
 import msgspec
+
+from lxdnode.node.projects.records import project_of_url
 
 current_requestor: ContextVar[str] = ContextVar("asking", default="")
 """Requestor of the operation that the current task works for, or "" for the daemon's own work.
@@ -62,6 +65,24 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     def is_admin(self) -> bool:
         """Whether the caller has full access: it is trusted and not restricted to projects."""
         return self.trusted and self.projects is None
+
+    @property
+    def certificate(self) -> str:
+        """Fingerprint of the trust store entry that authenticated the caller, or "" if none did."""
+        kind, _, name = self.author.partition(":")
+        return name if kind == "certificate" else ""
+
+    def may_access(self, project: str) -> bool:
+        """Return whether the caller's restriction, if it has one, includes a project."""
+        return self.projects is None or project in self.projects
+
+    def visible_urls(self, urls: Iterable[str]) -> list[str]:
+        """Return those API URLs whose objects are in a project that the caller may access."""
+        return [url for url in urls if self.projects is None or project_of_url(url) in self.projects]
+
+    def owns(self, author: str) -> bool:
+        """Return whether the caller may see the secrets of, and cancel, an operation that `author` created."""
+        return self.projects is None or author == self.author
 
     @property
     def requestor(self) -> dict[str, str]:

@@ -19,6 +19,7 @@ from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.projects.records import names_of_ids
 from lxdnode.node.settings import candid as rules
 from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS, TRUST_CA
 from lxdnode.node.settings.settings import Settings, value_of
@@ -158,8 +159,10 @@ class Authenticator:
         if self._logins.applies_to(headers):
             user, login = self._logins.user(headers), self._logins.revision
             return Caller(peer=peer, trusted=True, author=f"login:{user}", login=login, origin=origin) if user else None
-        if self.is_client(peer):
-            return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}", origin=origin)
+        view = self._store.view()
+        if view.get(CERTIFICATES, peer.fingerprint) is not None and is_valid(peer):
+            author, projects = f"certificate:{peer.fingerprint}", allowed_projects(view, peer.fingerprint)
+            return Caller(peer=peer, trusted=True, author=author, origin=origin, projects=projects)
         if self._is_trusted_by_ca(peer):
             return Caller(peer=peer, trusted=True, author=f"ca:{peer.fingerprint}", origin=origin)
         return None
@@ -178,8 +181,13 @@ class Authenticator:
         is_known = any(view.get(table, peer.fingerprint) for table in TABLES.values())
         return is_known and is_valid(peer) and _is_origin_allowed(headers.get("origin"), view)
 
+    def metrics_projects(self, peer: Peer) -> frozenset[str] | None:
+        """Return the projects whose metrics an otherwise untrusted client may read, or None for all metrics."""
+        is_open = not self._settings.flag(METRICS_AUTHENTICATION)
+        return None if is_open else allowed_projects(self._store.view(), peer.fingerprint)
+
     def is_still_trusted(self, caller: Caller) -> bool:
-        """Return whether the caller of a running websocket or operation is still trusted.
+        """Return whether the caller of a running websocket or operation still has all the access that it had.
 
         Expiry of a login or certificate does not count, because it would interrupt long-running shells.
         """
@@ -255,7 +263,7 @@ class Authenticator:
     def is_client(self, peer: Peer) -> bool:
         """Return whether a peer's certificate is trusted with full access and currently valid."""
         record = self._store.view().get(CERTIFICATES, peer.fingerprint)
-        return record is not None and record.type == "client" and is_valid(peer)
+        return record is not None and record.type == "client" and not record.restricted and is_valid(peer)
 
 
 def is_valid(peer: Peer) -> bool:
@@ -287,18 +295,35 @@ def _is_origin_allowed(origin: str | None, view: View) -> bool:
 
 def _ca_grants_access(view: View, fingerprint: str) -> bool:
     """Return whether the CA's signature alone gives a certificate full access. A narrower trust store entry wins."""
-    return is_true(value_of(view, 0, TRUST_CA)) and view.get(METRICS_CERTIFICATES, fingerprint) is None
+    if not is_true(value_of(view, 0, TRUST_CA)) or view.get(METRICS_CERTIFICATES, fingerprint) is not None:
+        return False
+    record = view.get(CERTIFICATES, fingerprint)
+    return record is None or not record.restricted
+
+
+def allowed_projects(view: View, fingerprint: str) -> frozenset[str] | None:
+    """Return the names of the projects that a certificate is restricted to, or None if it is not restricted.
+
+    A certificate that is not in the trust store has no projects.
+    """
+    record = view.get(CERTIFICATES, fingerprint) or view.get(METRICS_CERTIFICATES, fingerprint)
+    if record is None:
+        return frozenset()
+    return frozenset(names_of_ids(view, record.projects)) if record.restricted else None
 
 
 def _is_caller_revoked(caller: Caller, view: View) -> bool:
-    return not _is_origin_allowed(caller.origin, view) or is_revoked(view, caller.author, caller.login)
+    return not _is_origin_allowed(caller.origin, view) or is_revoked(view, caller.author, caller.login, caller.projects)
 
 
-def is_revoked(view: View, author: str, login: int) -> bool:
-    """Return whether the client that had this `Caller.author` and `Caller.login` has lost its trust."""
+def is_revoked(view: View, author: str, login: int, projects: frozenset[str] | None = None) -> bool:
+    """Return whether the client that had this `Caller.author`, `login` and `projects` has lost any of its access."""
     kind, _, name = author.partition(":")
     if kind == "certificate":
-        return view.get(CERTIFICATES, name) is None
+        if view.get(CERTIFICATES, name) is None:
+            return True
+        allowed = allowed_projects(view, name)
+        return allowed is not None and (projects is None or not projects <= allowed)
     if kind == "ca":
         return not _ca_grants_access(view, name)
     return kind == "login" and login != rules.secret(view)[1]

@@ -2,12 +2,17 @@
 
 import base64
 import ssl
+from collections.abc import Iterable
+from datetime import UTC, datetime
 
 import msgspec
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.projects.records import SCHEMA_VERSION, get_project, project_id
+from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
@@ -29,6 +34,18 @@ def decode(text: str) -> bytes:
     except ValueError as error:  # binascii.Error, or a plain ValueError for non-ASCII input.
         raise Invalid(f"illegal base64 data in certificate: {error}") from None
     return check_parsable(der)
+
+
+def decode_pem(text: str) -> bytes:
+    """Decode a PEM certificate to DER.
+
+    Raises:
+        Invalid: The text is not a valid certificate.
+    """
+    try:
+        return check_parsable(x509.load_pem_x509_certificate(text.encode()).public_bytes(Encoding.DER))
+    except (ValueError, x509.InvalidVersion):
+        raise Invalid('invalid certificate material: "certificate" must be a certificate in PEM format') from None
 
 
 def check_parsable(der: bytes) -> bytes:
@@ -68,29 +85,71 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
         return prefix, exact
     matches = [item for item in list_all(view) if item[0].startswith(prefix)]
     if not prefix or not matches:
-        raise NotFound(f"Certificate '{prefix}' not found")
+        raise not_found(prefix)
     if len(matches) > 1:
         raise Invalid(f"Partial fingerprint {prefix} matches more than one certificate, give more digits")
     return matches[0]
 
 
-def add(tx: Tx, der: bytes, name: str, kind: str = "client") -> str:
-    """Add a DER certificate of a valid type to the trust store, and return its fingerprint."""
+def not_found(prefix: str) -> NotFound:
+    """Return the error for a fingerprint prefix that matches no certificate."""
+    return NotFound(f"Certificate '{prefix}' not found")
+
+
+def project_ids(tx: Tx, restricted: bool, names: Iterable[str]) -> dict[str, str]:
+    """Validate the restriction of a certificate or token, and return the IDs of its projects by name.
+
+    Raises:
+        NotFound: One of the projects does not exist.
+        Invalid: Some members would ignore the restriction and grant full access.
+    """
+    ids = {name: str(project_id(tx, get_project(tx, name).name)) for name in names}
+    if restricted or ids:
+        require_schema_version(tx, SCHEMA_VERSION, "Restricted certificates")
+    return ids
+
+
+def add(
+    tx: Tx, der: bytes, name: str, kind: str = "client", *, restricted: bool = False, projects: Iterable[str] = ()
+) -> str:
+    """Add a DER certificate of a valid type to the trust store, and return its fingerprint.
+
+    Args:
+        projects: Values from `project_ids`.
+    """
     fingerprint = fingerprint_of(der)
     if _get(tx, fingerprint) is not None:
         raise Invalid("Certificate already in trust store")
-    tx.put(TABLES[kind], fingerprint, Certificate(name=name, type=kind, certificate=ssl.DER_cert_to_PEM_cert(der)))
+    pem = ssl.DER_cert_to_PEM_cert(der)
+    record = Certificate(name=name, type=kind, certificate=pem, restricted=restricted, projects=sorted(projects))
+    tx.put(TABLES[kind], fingerprint, record)
     return fingerprint
 
 
-def change(tx: Tx, fingerprint: str, name: str | None, kind: str | None) -> None:
-    """Rename a certificate and check that its type stays the same. Arguments that are None are ignored."""
+def change(tx: Tx, fingerprint: str, name: str, kind: str, restricted: bool, projects: Iterable[str]) -> None:
+    """Set a certificate's name and restriction, given project names, and check that its type stays the same."""
     full, record = find(tx, fingerprint)
-    if kind is not None and kind != record.type:
+    if kind != record.type:
         check_type(kind)
         raise Invalid("The certificate type cannot be changed: remove the certificate and add it again")
+    ids = sorted(project_ids(tx, restricted, projects).values())
     table = CERTIFICATES if tx.get(CERTIFICATES, full) else METRICS_CERTIFICATES
-    tx.put(table, full, msgspec.structs.replace(record, name=record.name if name is None else name))
+    tx.put(table, full, msgspec.structs.replace(record, name=name, restricted=restricted, projects=ids))
+
+
+def renew(tx: Tx, fingerprint: str, der: bytes) -> None:
+    """Replace a trusted certificate by another DER certificate, which takes over its name, type and restriction.
+
+    Raises:
+        Invalid: The new certificate is in the trust store already, or is not valid now and would lock its client out.
+    """
+    certificate = x509.load_der_x509_certificate(der)
+    start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    if not start <= datetime.now(UTC) <= end:
+        raise Invalid(f"The new certificate is not valid now: it is valid from {start} until {end}")
+    old = find(tx, fingerprint)[1]
+    add(tx, der, old.name, old.type, restricted=old.restricted, projects=old.projects)
+    remove(tx, fingerprint)
 
 
 def remove(tx: Tx, fingerprint: str) -> str:

@@ -4,11 +4,18 @@ from lxdnode.node.store.tables import Record, Table
 
 
 class Certificate(Record, frozen=True):
-    """A certificate in PEM format, stored at `(TABLE, "", FINGERPRINT)` in the table of its type."""
+    """A certificate in PEM format, stored at `(TABLE, "", FINGERPRINT)` in the table of its type.
+
+    Attributes:
+        restricted: The certificate has access only to `projects`.
+        projects: IDs of projects. Names would pass the access on to a later project of the same name.
+    """
 
     name: str
     certificate: str
     type: str = "client"
+    restricted: bool = False
+    projects: list[str] = []
 
 
 CERTIFICATES = Table("certificates", Certificate)
@@ -28,6 +35,8 @@ class Token(Record, frozen=True):
         expires_at: Unix time of the expiry, or 0 for never.
         issuer: `Caller.author` of the client that requested the token, which is valid only while it is trusted.
         issuer_login: `Caller.login` of that client.
+        restricted: The client's certificate gets access only to `projects`.
+        projects: The IDs of projects by the names that they had when the token was issued.
     """
 
     name: str
@@ -38,6 +47,8 @@ class Token(Record, frozen=True):
     expires_at: float
     issuer: str
     issuer_login: int
+    restricted: bool = False
+    projects: dict[str, str] = {}
 
 
 TOKENS = Table("certificate_tokens", Token)

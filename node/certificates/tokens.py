@@ -35,7 +35,7 @@ def secret_of(text: str) -> str | None:
 
 
 def list_valid(view: View) -> dict[str, Token]:
-    """Return the tokens that can still be used, by ID: those that have not expired and whose issuer is trusted."""
+    """Return the tokens that can still be used, by ID: those that have not expired and whose issuer has full access."""
     return {id: token for id, token in view.all(TOKENS) if not _is_expired(token) and not _is_orphaned(view, token)}
 
 
@@ -96,7 +96,13 @@ class TokenOperation(msgspec.Struct, frozen=True):
         metadata: dict[str, Any] = {
             "addresses": token.addresses,
             "fingerprint": token.fingerprint,
-            "request": {"name": token.name, "type": "client", "token": True, "restricted": False, "projects": []},
+            "request": {
+                "name": token.name,
+                "type": "client",
+                "token": True,
+                "restricted": token.restricted,
+                "projects": sorted(token.projects),
+            },
             "secret": token.secret,
         }
         if token.expires_at:

@@ -302,12 +302,16 @@ class Recovery:
 def _keep_common_trust(tx: Tx, present: View) -> None:
     """Keep only the client credentials that are valid in both the backup and the current database.
 
-    Clients that were revoked since the backup stay revoked, and those added since lose access.
+    Clients that were revoked since the backup stay revoked, and those added or restricted since lose access.
     """
     for table in CERTIFICATE_TABLES.values():
-        for fingerprint, _certificate in list(tx.all(table)):
-            if present.get(table, fingerprint) is None:
+        for fingerprint, saved in list(tx.all(table)):
+            current = present.get(table, fingerprint)
+            if current is None or (current.restricted and not saved.restricted):
                 tx.delete(table, fingerprint)
+            elif current.restricted:
+                projects = [id for id in saved.projects if id in current.projects]
+                tx.put(table, fingerprint, msgspec.structs.replace(saved, projects=projects))
     for key in (METRICS_AUTHENTICATION, TRUST_CA):
         if present.get(SETTINGS, key, CLUSTER_EXTRA) is None:
             tx.delete(SETTINGS, key, CLUSTER_EXTRA)

@@ -13,6 +13,7 @@ import trio
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.connection import HttpResponse, StreamedResponse, read_response
+from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
@@ -40,10 +41,12 @@ class ConnectionOptions:
     """Options for connecting to a remote server.
 
     `certificate` is the PEM certificate that the server must present, or "" to verify it against the system CAs.
+    `destinations` limits the addresses of the server and of its redirects.
     """
 
     certificate: str = ""
     proxies: Proxies = field(default_factory=Proxies)
+    destinations: DestinationFilter | None = None
 
 
 _DEFAULT_OPTIONS = ConnectionOptions()
@@ -63,18 +66,29 @@ def pin(certificate: str) -> str:
         raise NodeError("Invalid certificate") from None
 
 
-async def connect_tls(host: str, port: int, pin: str) -> trio.SSLStream[RecordLimitedStream]:
+async def connect_tls(
+    host: str, port: int, pin: str, destinations: DestinationFilter | None = None
+) -> trio.SSLStream[RecordLimitedStream]:
     """Open a TLS connection, verifying the server by the fingerprint `pin` or, if that is empty, by the system CAs.
 
     Raises:
+        Forbidden: `destinations` refuses the server's address.
         OSError: The server is unreachable.
         trio.BrokenResourceError: The handshake or certificate verification failed.
     """
-    return await _start_tls(await _connect_tcp(host, port), host, pin)
+    return await _start_tls(await _connect_tcp(host, port, destinations), host, pin)
 
 
-async def _connect_tcp(host: str, port: int) -> trio.SocketStream:
+async def _connect_tcp(host: str, port: int, destinations: DestinationFilter | None = None) -> trio.SocketStream:
+    if destinations is not None:
+        await destinations.check(host)
     stream = await trio.open_tcp_stream(host, port)
+    if destinations is not None:
+        try:
+            await destinations.check(stream.socket.getpeername()[0])  # The name may have resolved differently now.
+        except BaseException:
+            await trio.aclose_forcefully(stream)
+            raise
     enable_tcp_keepalive(stream.socket)
     return stream
 
@@ -224,7 +238,7 @@ async def _exchange(
 ) -> AsyncIterator[StreamedResponse]:
     parts = _split(url)
     proxy = options.proxies.find(parts)
-    stream = await _connect(url, parts, proxy, pin(options.certificate))
+    stream = await _connect(url, parts, proxy, pin(options.certificate), options.destinations)
     try:
         path = quote(parts.path or "/", safe=_URL_SAFE) + (
             f"?{quote(parts.query, safe=_URL_SAFE)}" if parts.query else ""
@@ -272,20 +286,24 @@ def _redirect_target(url: str, location: str) -> str:
         raise NodeError(f"{url} redirects to '{location}': {error}") from None
 
 
-async def _connect(url: str, parts: SplitResult, proxy: str, pin: str) -> trio.abc.Stream:
+async def _connect(
+    url: str, parts: SplitResult, proxy: str, pin: str, destinations: DestinationFilter | None
+) -> trio.abc.Stream:
     """Connect to a server directly or through a proxy: a plain proxy connection for http, a tunnel for https."""
     assert parts.hostname is not None, url
     endpoint = urlsplit(proxy).netloc.rpartition("@")[2] if proxy else parts.netloc
     try:
         with trio.fail_after(_CONNECT_TIMEOUT):
+            if proxy and destinations is not None:
+                await destinations.check(parts.hostname)
             if proxy and parts.scheme == "http":
                 return await _connect_proxy(proxy)
             port = parts.port or {"http": 80, "https": 443}[parts.scheme]
             if proxy:
                 return await _start_tls(await _tunnel(proxy, parts.hostname, port), parts.hostname, pin)
             if parts.scheme == "https":
-                return await connect_tls(parts.hostname, port, pin)
-            return await _connect_tcp(parts.hostname, port)
+                return await connect_tls(parts.hostname, port, pin, destinations)
+            return await _connect_tcp(parts.hostname, port, destinations)
     except (OSError, ValueError, trio.TooSlowError, trio.BrokenResourceError) as error:
         raise NodeError(f'Get "{url}": Unable to connect to: {endpoint}: {failure_reason(error)}') from error
 

@@ -20,6 +20,7 @@ from lxdnode.node.images.remotes.base import FoundImage, ImageServer, is_fingerp
 from lxdnode.node.images.remotes.lxd import LxdServer
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
+from lxdnode.node.members.db import destination_filter
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
@@ -132,12 +133,17 @@ class Downloads:
         known = self._node.store.view().get(IMAGES, remote_image.fingerprint, image_group(project))
         return known if known is not None and known.phase == "created" else None
 
-    def connection_options(self, certificate: str = "") -> ConnectionOptions:
-        """Return the connection options for an image server, using the current proxy settings."""
-        return ConnectionOptions(certificate, Proxies.from_settings(self._node.settings.get))
+    def connection_options(self, certificate: str = "", *, restricted: bool) -> ConnectionOptions:
+        """Return the connection options for an image server, using the current proxy settings.
+
+        Args:
+            restricted: A restricted client named the server.
+        """
+        destinations = destination_filter(self._node.store.view()) if restricted else None
+        return ConnectionOptions(certificate, Proxies.from_settings(self._node.settings.get), destinations)
 
     def _server(self, source: Remote, secret: str) -> ImageServer:
-        options = self.connection_options(source.certificate)
+        options = self.connection_options(source.certificate, restricted=source.restricted)
         if source.protocol == "lxd":
             return LxdServer(source, secret, options)
         if source.protocol == "simplestreams":
@@ -194,8 +200,12 @@ def _require_same(actual: str, expected: str) -> None:
 
 
 def _is_same_source(known: Remote | None, source: Remote) -> bool:
-    """Return whether an image's recorded source matches `source`, ignoring the server certificate."""
-    return known is not None and msgspec.structs.replace(known, certificate=source.certificate) == source
+    """Return whether an image's recorded source matches `source`, whatever its certificate and whoever named it."""
+    return known is not None and (known.server, known.protocol, known.alias) == (
+        source.server,
+        source.protocol,
+        source.alias,
+    )
 
 
 class _Progress:

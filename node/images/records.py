@@ -32,21 +32,24 @@ class Remote(Record, frozen=True):
         protocol: `lxd`, `simplestreams` or `direct`.
         certificate: The server's certificate in PEM format, or "" to use the system trust store.
         alias: The image's alias or fingerprint on that server.
+        restricted: A restricted client named the server, so it may not be an internal address, also in later updates.
     """
 
     server: str
     protocol: str = "lxd"
     certificate: str = ""
     alias: str = ""
+    restricted: bool = False
 
     @classmethod
-    def from_request(cls, request: RemoteImageRequest) -> Self:
+    def from_request(cls, request: RemoteImageRequest, *, restricted: bool = False) -> Self:
         """Build an image source from a request. A fingerprint takes precedence over an alias."""
         return cls(
             server=request.server.rstrip("/") if request.protocol != "direct" else request.server,
             protocol=request.protocol or "lxd",
             certificate=request.certificate,
             alias=request.fingerprint or request.alias,
+            restricted=restricted,
         )
 
 

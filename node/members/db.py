@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, SERVING, STANDALONE, Cluster, Member, Phase
 from lxdnode.node.settings import candid
 from lxdnode.node.store import lifecycle_events
@@ -364,3 +365,9 @@ def _get_member(tx: Tx, number: int) -> Member:
     if member is None or member.phase == "removed":
         raise NotFound(f"member {number} is not in the cluster")
     return member
+
+
+def destination_filter(view: View) -> DestinationFilter:
+    """Return the filter that keeps the connections made for restricted clients away from the cluster's members."""
+    hosts = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
+    return DestinationFilter(frozenset(filter(None, hosts)))

@@ -2,6 +2,7 @@
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Set
 from contextlib import suppress
 
 import psutil
@@ -43,7 +44,7 @@ class Metrics:
         self._requests = Counter[tuple[str, str, int]]()
         self._durations = defaultdict[str, Histogram](Histogram)
         self._lock = trio.Lock()
-        self._latest = (-math.inf, b"")
+        self._latest = (-math.inf, Samples())
         """The time at which the last collection started, and its result."""
 
     def count_request(self, method: str, route: str, code: int, seconds: float | None) -> None:
@@ -52,18 +53,24 @@ class Metrics:
         if seconds is not None:
             self._durations[method].record(seconds)
 
-    async def scrape(self) -> bytes:
+    async def scrape(self, projects: Set[str] | None = None) -> bytes:
         """Return the metrics in Prometheus's text format, all of them read after this call began.
 
         One collection runs at a time, and all callers that waited for it to finish share the next.
+
+        Args:
+            projects: Return only the metrics of the containers in these projects.
         """
         requested_at = trio.current_time()
         async with self._lock:
             if self._latest[0] <= requested_at:
                 self._latest = (trio.current_time(), await self._collect())
-            return self._latest[1]
+            samples = self._latest[1]
+            return await trio.to_thread.run_sync(
+                lambda: (samples if projects is None else samples.of_projects(projects)).encode()
+            )
 
-    async def _collect(self) -> bytes:
+    async def _collect(self) -> Samples:
         samples, node = Samples(), self._node
         view = node.store.view()
         async with trio.open_nursery() as nursery:
@@ -77,11 +84,11 @@ class Metrics:
         self._add_members(samples)
         certificates = self._certificates()
 
-        def finish() -> bytes:
+        def finish() -> Samples:
             instances.add_samples(samples, readings)
             _add_certificates(samples, certificates)
             _add_process(samples)
-            return samples.encode()
+            return samples
 
         return await trio.to_thread.run_sync(finish)
 

@@ -1,6 +1,6 @@
 """Encode samples in Prometheus's text format, with prometheus_client."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from itertools import accumulate
 
 import prometheus_client
@@ -45,6 +45,13 @@ class Samples:
     def collect(self) -> Iterable[prometheus_client.Metric]:
         """Return the metrics that have samples. This is prometheus_client's collector interface."""
         return [family for family in self._families.values() if family.samples]
+
+    def of_projects(self, projects: Set[str]) -> "Samples":
+        """Return the samples whose `project` label is one of `projects`."""
+        selected = Samples()
+        for name, family in self._families.items():
+            selected._families[name].samples = [one for one in family.samples if one.labels.get("project") in projects]
+        return selected
 
     def encode(self) -> bytes:
         """Return the response body. As in LXD, it ends with `# EOF`. With many containers, call this in a thread."""

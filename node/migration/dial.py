@@ -13,6 +13,7 @@ from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError,
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
+from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.http.websocket_client import upgrade
 from lxdnode.node.trio_util import unwrap_exception_groups
 
@@ -88,13 +89,14 @@ async def open_member_websocket(stream: trio.abc.Stream, path: str) -> AsyncIter
 
 @asynccontextmanager
 async def connect_operation(
-    operation: str, secrets: Mapping[str, str], certificate: str
+    operation: str, secrets: Mapping[str, str], certificate: str, destinations: DestinationFilter | None = None
 ) -> AsyncIterator[ClientWebsockets]:
     """Connect to a remote operation's websockets, one per secret, for the duration of the block.
 
     Args:
         operation: URL of the form `https://ADDRESS/1.0/operations/ID`.
         certificate: The server's certificate in PEM format, or "" to use the system trust store.
+        destinations: Limits the server's address.
 
     Raises:
         NodeError: The server is unreachable, has a different certificate, or rejects the connection.
@@ -102,7 +104,7 @@ async def connect_operation(
     pin = http_client.pin(certificate)
     with _translate_handshake_errors(operation), unwrap_exception_groups():
         async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
-            connect = partial(_connect, nursery, streams, operation, pin=pin)
+            connect = partial(_connect, nursery, streams, operation, pin=pin, destinations=destinations)
             sockets = {name: ClientWebsocket(await connect(secret)) for name, secret in secrets.items()}
             yield ClientWebsockets(sockets)
             for socket in sockets.values():
@@ -142,14 +144,19 @@ def _translate_handshake_errors(url: str) -> Iterator[None]:
 
 
 async def _connect(
-    nursery: trio.Nursery, streams: AsyncExitStack, operation: str, secret: str, pin: str
+    nursery: trio.Nursery,
+    streams: AsyncExitStack,
+    operation: str,
+    secret: str,
+    pin: str,
+    destinations: DestinationFilter | None,
 ) -> WebSocketConnection:
     url = urlsplit(operation)
     if url.scheme not in ("https", "wss") or url.hostname is None:
         raise NodeError(f"Invalid operation '{operation}': it must be https://ADDRESS/1.0/operations/ID")
     try:
         with trio.fail_after(_CONNECT_TIMEOUT):
-            stream = await http_client.connect_tls(url.hostname, url.port or 443, pin)
+            stream = await http_client.connect_tls(url.hostname, url.port or 443, pin, destinations)
             streams.push_async_callback(trio.aclose_forcefully, stream)  # So that the peer notices a failure at once.
             resource = f"{url.path}/websocket?secret={secret}"
             return await upgrade(nursery, stream, url.netloc, resource)

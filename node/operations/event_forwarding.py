@@ -43,6 +43,7 @@ class _Message(msgspec.Struct):
     timestamp: str
     metadata: dict[str, Any]
     project: str = DEFAULT_PROJECT
+    author: str = ""
 
 
 class _Feed:
@@ -73,7 +74,7 @@ class EventForwarder:
                 await self._feed(number).live.wait()
 
     async def operations(self) -> list[dict[str, Any]]:
-        """Return the operations of all other reachable members, as API objects with a `project` field."""
+        """Return the operations of all other reachable members, as API objects with `project` and `author` fields."""
         operations: list[dict[str, Any]] = []
 
         async def ask(number: int) -> None:
@@ -160,10 +161,12 @@ class EventForwarder:
     def _relay(self, number: int, feed: _Feed, message: _Message) -> None:
         if message.type == "operation":
             self._track_operation(feed, message.metadata, message.project)
-        self._publish(number, message.type, message.timestamp, message.metadata, message.project)
+        self._publish(number, message.type, message.timestamp, message.metadata, message.project, message.author)
 
-    def _publish(self, number: int, type: str, timestamp: str, metadata: dict[str, Any], project: str) -> None:
-        self._events.relay(number, name_of(self._store.view(), number), type, timestamp, metadata, project)
+    def _publish(
+        self, number: int, type: str, timestamp: str, metadata: dict[str, Any], project: str, author: str = ""
+    ) -> None:
+        self._events.relay(number, name_of(self._store.view(), number), type, timestamp, metadata, project, author)
 
     def _track_operation(self, feed: _Feed, operation: dict[str, Any], project: str) -> None:
         if operation["status_code"] >= SUCCESS:
@@ -183,9 +186,9 @@ class EventForwarder:
                 number, feed, id, "the operation finished while its member was unreachable: its outcome is unknown"
             )
         for operation in current:
-            project = operation.pop("project")
+            project, author = operation.pop("project"), operation.pop("author")
             self._track_operation(feed, operation, project)
-            self._publish(number, "operation", operation["updated_at"], operation, project)
+            self._publish(number, "operation", operation["updated_at"], operation, project, author)
 
     def _fail_lost(self, number: int, feed: _Feed) -> bool:
         """Report operations as failed if their member has restarted, gone offline or been removed.
@@ -217,7 +220,9 @@ class EventForwarder:
     async def _operations_of(self, number: int) -> list[dict[str, Any]]:
         response = await self._peers.query(number, "/1.0/operations?recursion=1")
         listed = (operation for of_status in response.metadata().values() for operation in of_status)
-        return [{"project": DEFAULT_PROJECT} | operation for operation in listed]  # Older members omit the project.
+        return [
+            {"project": DEFAULT_PROJECT, "author": ""} | operation for operation in listed
+        ]  # Older members omit both.
 
 
 async def _keep_alive(socket: WebSocketConnection) -> None:

@@ -4,7 +4,7 @@ Publishing never blocks: a listener that falls too far behind is disconnected.
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
@@ -13,9 +13,11 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.node.auth.identity import Caller
 from lxdnode.node.history.history import Gap, History
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.operations.visibility import redact_event
 from lxdnode.node.projects.records import project_of_url
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.raft.fsm.transaction import Event
@@ -37,8 +39,11 @@ _encoder = msgspec.json.Encoder()
 class Listener:
     """An event subscriber. Iterating yields JSON messages, and ends if the subscriber falls too far behind."""
 
-    def __init__(self, types: frozenset[str], local: bool, project: str | None = None) -> None:
+    def __init__(
+        self, types: frozenset[str], local: bool, project: str | None = None, caller: Caller | None = None
+    ) -> None:
         self.types = types
+        self._restricted = None if caller is None or caller.is_admin else caller
         self.project = project
         self.local = local
         self._send, self._receive = trio.open_memory_channel[str](QUEUE_LIMIT)
@@ -46,9 +51,17 @@ class Listener:
     def __aiter__(self) -> trio.MemoryReceiveChannel[str]:
         return self._receive
 
-    def accepts(self, message: Mapping[str, Any]) -> bool:
-        """Return whether an event belongs to this listener's project. Log messages and gaps belong to no project."""
-        return self.project is None or bool(message.get("project", self.project) == self.project)
+    def select(self, message: dict[str, Any], author: str = "") -> dict[str, Any] | None:
+        """Return an event as this listener gets it, or None. Log messages and gaps belong to no project.
+
+        Args:
+            author: The creator of the operation, for an operation event. Members need it for their own listeners.
+        """
+        if self.project is not None and message.get("project", self.project) != self.project:
+            return None
+        if self._restricted is not None:
+            return redact_event(message, author, self._restricted)
+        return message | {"author": author} if self.local and author else message
 
     def offer(self, message: str) -> bool:
         """Queue a message for this listener. If its queue is full, close the listener and return False."""
@@ -81,14 +94,17 @@ class Events:
         return any(not listener.local for listener in self._listeners)
 
     @contextmanager
-    def listen(self, types: frozenset[str], local: bool = False, project: str | None = None) -> Iterator[Listener]:
+    def listen(
+        self, types: frozenset[str], local: bool = False, project: str | None = None, caller: Caller | None = None
+    ) -> Iterator[Listener]:
         """Subscribe to the given event types for the duration of the block.
 
         `local` is used by other members. It omits relayed events, and the lifecycle events of transactions, which every
-        member emits itself. `project` selects one project, and None all of them.
+        member emits itself. `project` selects one project, and None all of them. A restricted `caller` gets only what
+        it may see.
         """
         self._loop = trio.lowlevel.current_trio_token()
-        listener = Listener(types, local, project)
+        listener = Listener(types, local, project, caller)
         self._listeners.add(listener)
         self._notify_changed()
         try:
@@ -104,7 +120,7 @@ class Events:
     def operation(self, operation: Operation) -> None:
         """Publish an event for a local operation that was created, updated or finished."""
         if self._listeners:
-            self._publish("operation", operation.render(), operation.project)
+            self._publish("operation", operation.render(), operation.project, operation.author)
 
     def request_served(self, event: Event) -> None:
         """Publish a lifecycle event that is not part of a transaction. It has no ID and cannot be replayed."""
@@ -125,24 +141,27 @@ class Events:
                 self._loop.run_sync_soon(self._publish, "logging", metadata | {"context": context})
         return record
 
-    def relay(self, member: int, location: str, type: str, timestamp: str, metadata: Any, project: str) -> None:
+    def relay(
+        self, member: int, location: str, type: str, timestamp: str, metadata: Any, project: str, author: str
+    ) -> None:
         """Relay an event received from another member to this member's clients."""
         message = _message(type, timestamp, metadata, location, project)
-        self._broadcast(type, message | {"node": member}, clients_only=True)
+        self._broadcast(type, message | {"node": member}, clients_only=True, author=author)
 
-    def _publish(self, type: str, metadata: Any, project: str = DEFAULT_PROJECT) -> None:
-        self._broadcast(type, _message(type, datetime.now(UTC), metadata, self.location(), project))
+    def _publish(self, type: str, metadata: Any, project: str = DEFAULT_PROJECT, author: str = "") -> None:
+        self._broadcast(type, _message(type, datetime.now(UTC), metadata, self.location(), project), author=author)
 
-    def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False) -> None:
+    def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False, author: str = "") -> None:
         """Send an event to all listeners that have subscribed to its type."""
         text = ""
         for listener in [
             listener for listener in self._listeners if type in listener.types and not (clients_only and listener.local)
         ]:
-            if not listener.accepts(message):
+            if (selected := listener.select(message, author)) is None:
                 continue
-            text = text or encode(message)
-            if not listener.offer(text):
+            if selected is message:
+                text = text or encode(message)
+            if not listener.offer(text if selected is message else encode(selected)):
                 self._listeners.discard(listener)
 
     async def follow(self, history: History, log: RaftNode) -> None:

@@ -4,7 +4,7 @@ import hashlib
 import secrets
 import uuid
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Set
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Literal
@@ -360,16 +360,14 @@ class Operations:
         if failures:
             raise failures[0]
 
-    def get(self, id: str) -> Operation:
-        """Return one of this member's operations by ID.
+    def get(self, id: str, projects: Set[str] | None = None) -> Operation:
+        """Return one of this member's operations by ID, considering only those in `projects` unless that is None.
 
         Raises:
             NotFound: The ID is unknown, or the operation's result has been evicted.
         """
-        if id in self._results:
-            return self._results[id][0]
-        operation = self._known.get(id)
-        if operation is None:
+        operation = self._results[id][0] if id in self._results else self._known.get(id)
+        if operation is None or (projects is not None and operation.project not in projects):
             raise NotFound(f"Operation '{id}' not found")
         return operation
 

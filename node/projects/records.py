@@ -3,6 +3,7 @@
 Objects refer to their project by name, which is why only an empty project can be renamed.
 """
 
+from collections.abc import Iterable
 from urllib.parse import parse_qsl, quote
 
 from lxdnode.drivers.config import is_true
@@ -43,6 +44,17 @@ _UNEDITED_DEFAULT = Project(
 def project_id(view: View, name: str) -> str | None:
     """Return the ID of the project with this name, or None."""
     return DEFAULT_PROJECT if name == DEFAULT_PROJECT else view.find(KIND, name)
+
+
+def names_of_ids(view: View, ids: Iterable[str]) -> list[str]:
+    """Return the sorted current names of the projects with these IDs, omitting those that have been deleted."""
+    projects = (_UNEDITED_DEFAULT if id == DEFAULT_PROJECT else view.get(PROJECTS, id) for id in ids)
+    return sorted(project.name for project in projects if project is not None)
+
+
+def named_since(view: View, name: str) -> int:
+    """Return the log index at which a project got its name. Earlier events under that name are another project's."""
+    return view.revision(NAMES, name, names_group(KIND))
 
 
 def find_project(view: View, name: str) -> Project | None:

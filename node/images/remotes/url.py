@@ -40,4 +40,9 @@ async def resolve_url(url: str, options: ConnectionOptions, architectures: Itera
         raise NodeError("Missing LXD-Image-Hash header in the response from the image URL")
     if not headers.get("lxd-image-url"):
         raise NodeError("Missing LXD-Image-URL header in the response from the image URL")
-    return Remote(server=headers["lxd-image-url"], protocol="direct", alias=headers["lxd-image-hash"])
+    return Remote(
+        server=headers["lxd-image-url"],
+        protocol="direct",
+        alias=headers["lxd-image-hash"],
+        restricted=options.destinations is not None,
+    )

@@ -143,7 +143,7 @@ def test_password_does_not_get_a_token(cluster: Cluster, tmp_path: Path) -> None
     [
         ({"type": "metrics"}, "Tokens can only be issued for client certificates"),
         ({"certificate": "eA=="}, "Can't use certificate if token is requested"),
-        ({"restricted": True}, "Restricted certificates are not supported"),
+        ({"projects": ["default"]}, "add --restricted"),
     ],
 )
 def test_invalid_token_request_is_rejected(cluster: Cluster, body: dict[str, object], message: str) -> None:
