@@ -2,11 +2,9 @@
 
 import base64
 import json
-import select
 import socket
 import ssl
 import subprocess
-import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
@@ -54,7 +52,7 @@ class Client:
         der = ssl.PEM_cert_to_DER_cert(self.pem)
         members[0].post("/1.0/certificates", body | {"certificate": base64.b64encode(der).decode()})
         for member in members:
-            within(30, "the certificate", lambda member=member: member.get(self.url))  # type: ignore[misc]
+            within(30, "the certificate", lambda member=member: member.get(self.url))
         return self
 
     def connect(self, member: Daemon) -> ssl.SSLSocket:
@@ -78,12 +76,10 @@ class Client:
         """Send a request, and return the status and the body. A body other than bytes is sent as JSON.
 
         Args:
-            reuse: Use one connection for all such requests to the member, which saves the TLS handshakes.
+            reuse: Keep the connection for the next such request, until `close`. That saves the TLS handshake.
         """
         connection = self._idle.pop(member.name, None) if reuse else None
-        if connection is None or connection.sock is None or select.select([connection.sock], [], [], 0)[0]:
-            if connection is not None:
-                connection.close()
+        if connection is None or connection.sock is None:
             connection = HTTPConnection(member.address)
             connection.sock = self.connect(member)
         with ExitStack() as cleanup:
@@ -94,8 +90,13 @@ class Client:
             text = response.read().decode(errors="replace")
             if reuse:
                 self._idle[member.name] = connection
-                weakref.finalize(self, cleanup.pop_all().close)
+                cleanup.pop_all()
             return response.status, text
+
+    def close(self) -> None:
+        """Close the connections that were kept for reuse."""
+        while self._idle:
+            self._idle.popitem()[1].close()
 
     def call(self, member: Daemon, method: str, path: str, body: object = None, *, wait: bool = True) -> Any:
         """Send a request, wait for its operation if there is one, and return the response metadata.

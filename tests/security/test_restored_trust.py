@@ -20,12 +20,13 @@ def trust(server: Daemon) -> str:
 
 def test_restore_keeps_only_credentials_trusted_then_and_now(server: Daemon, tmp_path: Path) -> None:
     server.patch("/1.0", {"config": {"candid.api.url": "https://login.example", "candid.domains": "a,b"}})
-    stays, ended = trust(server), trust(server)
+    stays, ended, restricted = trust(server), trust(server), trust(server)
     server.command("cluster", "backup", str(tmp_path / "documents"))
     server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
     assert {"core.trust_password", "candid.api.url"} <= set(server.get("/1.0")["config"])
 
     server.delete(ended)
+    server.patch(restricted, {"restricted": True})
     trust(server)
     server.patch("/1.0", {"config": {"core.trust_password": "another", "candid.domains": "a"}})
     server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))

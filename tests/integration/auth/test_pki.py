@@ -11,6 +11,7 @@ from lxdnode.node.tls.keypair import KeyPair, generate, save
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.certificates import authority, issued, revocation_list
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name
+from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX
 from tests.harness.tls_clients import curl
 
@@ -87,6 +88,18 @@ def test_ca_signature_alone_can_grant_trust(guarded: Daemon, signer: KeyPair, tm
     guarded.terminate()
     with pytest.raises(RuntimeError, match=r"ca\.crl: it is not signed by the CA"):
         guarded.start().wait_ready()
+
+
+def test_ca_signature_does_not_lift_a_restriction(guarded: Daemon, signer: KeyPair, tmp_path: Path) -> None:
+    save(tmp_path, "client", pair := issued(signer))
+    client = Client(tmp_path / "client", pair.fingerprint)
+    guarded.patch("/1.0", {"config": {"core.trust_ca_certificates": "true"}})
+    with client.events(guarded, "type=lifecycle") as events:
+        client.trust([guarded], [])
+        list(events)
+    assert client.request(guarded, "GET", "/1.0/profiles")[0] == 403
+    # A renewal would take the old certificate out of the trust store.
+    assert client.request(guarded, "PATCH", client.url, {"certificate": issued(signer).certificate})[0] == 403
 
 
 def test_server_without_ca_trusts_nobody_by_signature(directory: Path, signer: KeyPair, tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ WEBSOCKET = {
     "Sec-WebSocket-Version": "13",
 }
 EXEC = {"command": ["true"], "wait-for-websocket": True}
+_used_clients: set[Client] = set()
 ROUTES = [route for route in routes.declarations() if route.method != ANY and "/1.0/containers" not in route.path]
 
 # The expected access is spelled out here, so that a wrong declaration fails too.
@@ -77,6 +78,14 @@ def newcomer(cluster: Cluster, tenant: Client, tmp_path: Path) -> Client:
     return Client.generate(tmp_path / "newcomer")
 
 
+@pytest.fixture(autouse=True)
+def close_connections() -> Iterator[None]:
+    """Close the connections that `send` has kept. The daemon would close them itself once they are idle."""
+    yield
+    while _used_clients:
+        _used_clients.pop().close()
+
+
 def forwarded_by(member: Daemon, headers: dict[str, str]) -> Client:
     """Return a client that has a member's key, and so can send the requests that this member would forward."""
     return Client(member.directory / "server", headers=headers)
@@ -88,13 +97,14 @@ def describe(route: Route) -> str:
 
 def send(client: Client, member: Daemon, route: Route, project: str, name: str, query: str = "") -> tuple[int, str]:
     """Call a route for the objects called `name`, which are on m1."""
+    _used_clients.add(client)
     values = {"<pool>": "default", "<type>": "custom"}
     if route.path.startswith(("/1.0/projects", "/1.0/networks", "/1.0/storage-pools")):
         values["<name>"] = {"projects": project, "networks": "lxdbr0"}.get(route.path.split("/")[2], name)
     if route.path.startswith("/1.0/storage-pools/<name>"):
         values["<name>"] = "default"
     path = re.sub("<[^>]+>", lambda match: values.get(match[0], name), route.path)
-    body = {} if route.method in ("POST", "PUT", "PATCH") else None
+    body: object = {} if route.method in ("POST", "PUT", "PATCH") else None
     url = f"{path}?project={project}&target=m1&{query}"
     return client.request(
         member, route.method, url, body, WEBSOCKET if route.websocket else {}, reuse=not route.websocket
@@ -392,7 +402,8 @@ def test_daemon_does_not_connect_to_internal_addresses(
         for address in (f"localhost:{port}", f"10.95.0.1:{port}", "169.254.169.254", cluster[2].address):
             url = f"https://{address}"
             peer = {"operation": f"{url}/1.0/operations/x", "secrets": {"control": "x", "fs": "x"}}
-            image, pull = {"type": "image", "server": url, "alias": "x"}, {"type": "migration", "mode": "pull"} | peer
+            image: dict[str, Any] = {"type": "image", "server": url, "alias": "x"}
+            pull = {"type": "migration", "mode": "pull", **peer}
             for source in (image, image | {"protocol": "simplestreams"}, {"type": "url", "url": url}):
                 check_refused(owner, "/1.0/images?project=own", {"source": source})
             for source in (image, pull):
@@ -441,7 +452,7 @@ def test_operation_secrets_are_shown_to_creator_and_administrators(
             assert secret in str(own) and secret not in str(other) and "author" not in own
             assert "another client's operation" in refusal(colleague, member, "DELETE", url)
             if operation["may_cancel"] or "fds" not in operation["metadata"]:
-                within(30, "the cancellation", lambda url=url: tenant.request(member, "DELETE", url)[0] == 200)  # type: ignore[misc]
+                within(30, "the cancellation", lambda url=url: tenant.request(member, "DELETE", url)[0] == 200)
 
 
 def test_foreign_operation_and_trust_token_look_missing(cluster: Cluster, newcomer: Client) -> None:
