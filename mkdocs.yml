@@ -25,6 +25,7 @@ nav:
       - storage.md
       - networking.md
       - authentication.md
+      - projects.md
       - migrating-from-lxd.md
       - maas.md
   - Using containers:

@@ -117,6 +117,10 @@ class _Admission:
             return
         previous, new = self._before.get(CONTAINERS, id), expand(self._tx, id)
         old = expand(self._before, id) if previous and previous.project == project.name else None
+        pool_id = self._before.find(POOLS.kind, record.pool) or ""
+        self._restrict_volume(
+            project, f'container "{new.name}"', pool_id, old.container.volume if old else {}, record.volume
+        )
         if old and _settings(old) == _settings(new):
             return
         self._restrict_container(project, f'container "{new.name}"', *_settings(new))
@@ -137,6 +141,9 @@ class _Admission:
     def _check_volume(self, pool_id: str, id: str) -> None:
         old, new = self._before.get(VOLUMES, id, pool_id), self._tx.get(VOLUMES, id, pool_id)
         if new and new.kind == "custom" and (project := self._governed(new.project)):
+            self._restrict_volume(
+                project, f'custom volume "{new.name}"', pool_id, old.config if old else {}, new.config
+            )
             self._allocate(project, [limits.of_volume(old)] if old else [], [limits.of_volume(new)])
 
     def _check_image(self, group: str, fingerprint: str) -> None:
@@ -192,6 +199,12 @@ class _Admission:
             restrictions.check_config(project, subject, config)
             restrictions.check_isolation(project, subject, config)
             restrictions.check_devices(self._tx, project, subject, devices)
+
+    def _restrict_volume(self, project: Project, subject: str, pool_id: str, old: Config, new: Config) -> None:
+        """Check a volume's new mount options, unless they are the default that an administrator chose for the pool."""
+        key, pool = restrictions.MOUNT_OPTIONS, self._before.get(POOLS, pool_id)
+        if new.get(key) not in (None, old.get(key), pool and pool.config.get(f"volume.{key}")):
+            restrictions.check_mount_options(project, subject, new[key])
 
     # Limits
 

@@ -13,6 +13,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.device import expand_network
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
+from lxdnode.drivers.storage.keys import without_unsafe_options
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges, split_list
@@ -23,6 +24,7 @@ LOWLEVEL, _VM_LOWLEVEL = "restricted.containers.lowlevel", "restricted.virtual-m
 _PRIVILEGE, _INTERCEPTION = "restricted.containers.privilege", "restricted.containers.interception"
 _NIC, _NETWORKS = "restricted.devices.nic", "restricted.networks.access"
 _DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
+MOUNT_OPTIONS = "block.mount_options"
 _ISOLATED = "security.idmap.isolated"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
 
@@ -210,6 +212,19 @@ def check_isolation(project: Project, subject: str, expanded_config: Mapping[str
         raise Forbidden(
             f'Non-isolated containers are forbidden {_cite(project, _PRIVILEGE)}: set "{_ISOLATED}" to true on '
             f'{subject} of project "{project.name}", or in its profile'
+        )
+
+
+def check_mount_options(project: Project, subject: str, options: str) -> None:
+    """Raise Forbidden if a restricted project may not use a volume's `block.mount_options`."""
+    if (
+        _blocks(project, LOWLEVEL)
+        and options
+        and without_unsafe_options({MOUNT_OPTIONS: options}) != {MOUNT_OPTIONS: options}
+    ):
+        raise Forbidden(
+            f'Use of low-level config "{MOUNT_OPTIONS}" with the value "{options}" on {subject} of project '
+            f'"{project.name}" is forbidden {_cite(project, LOWLEVEL)}'
         )
 
 

@@ -5,6 +5,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.node.errors import Forbidden, Invalid
@@ -17,6 +18,7 @@ from lxdnode.node.projects import admission, restrictions
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import SCHEMA_VERSION, Project
+from lxdnode.node.storage.records import VOLUMES, Volume
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
 from lxdnode.raft.fsm.transaction import Conflict
@@ -156,6 +158,23 @@ def test_raw_idmap_is_confined_to_the_listed_ids() -> None:
     for mapping in ("both 1001 1", "uid 1005-1010 5-10", "gid 0 0"):
         with pytest.raises(Forbidden, match="restricted.idmap.uid"):
             database.update("c", config={"raw.idmap": mapping})
+
+
+def test_volumes_cannot_have_unsafe_mount_options() -> None:
+    def add_volume(options: str) -> Callable[[Tx], object]:
+        volume = Volume(name="v", member=1, project="p", config={"block.mount_options": options})
+        return lambda tx: tx.put(VOLUMES, "v", volume, "p1")
+
+    database = Database(RESTRICTED)
+    database.transact(add_volume("discard,noatime"))
+    with pytest.raises(Forbidden, match='"block.mount_options" .* custom volume "v" .*restricted.containers.lowlevel'):
+        database.transact(add_volume("discard,errors=panic"))
+    database.create("c", project="p")
+    old = database.view.get_by_name(CONTAINERS, "c", "p")[1]
+    with pytest.raises(Forbidden, match='"block.mount_options" .* container "c"'):
+        database.transact(
+            lambda tx: tx.put(CONTAINERS, "c", replace(old, volume={"block.mount_options": "errors=panic"}))
+        )
 
 
 def test_isolation_is_required_even_if_the_key_is_absent() -> None:
