@@ -214,6 +214,7 @@ ADDITIONAL = (
     Extension("project_usage", "full"),
     Extension("projects_restrictions", "full"),
     Extension("projects_restricted_backups_and_snapshots", "full"),
+    Extension("projects_restricted_cluster_target", "full"),
     Extension("projects_restricted_intercept", "full"),
     Extension("projects_networks_restricted_access", "full"),
     Extension("projects_compression", "full"),

@@ -119,7 +119,7 @@ async def create_container(request: ApiRequest) -> Response:
     By default, a copy is created on the member that has its source, and a container with custom volumes on a member
     that has them.
     """
-    _check_target_allowed(request)
+    await _check_target_allowed(request)
     if request.headers.get("content-type", "") == BACKUP:
         return await _import(request)
     body = await request.json(ContainersPost)
@@ -152,10 +152,10 @@ async def create_container(request: ApiRequest) -> Response:
     return start_operation(request, "Creating container", wanted.name, create, *sources, deferred_cancel=True)
 
 
-def _check_target_allowed(request: ApiRequest) -> None:
+async def _check_target_allowed(request: ApiRequest) -> None:
     """Raise Forbidden if a restricted client chooses a member although its project does not allow that."""
     if request.query.get("target") and not request.caller.is_admin:
-        restrictions.check_action(request.node.store.view(), request.project, restrictions.TARGET)
+        restrictions.check_action(await request.view(), request.project, restrictions.TARGET)
 
 
 def _authorize_source(request: ApiRequest, requested: Source) -> None:
@@ -279,7 +279,7 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
 @blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.PROJECT, target=True, body=ContainerPost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
-    _check_target_allowed(request)
+    await _check_target_allowed(request)
     body = await request.json(ContainerPost)
     request.require_project(body.project)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))

@@ -1,12 +1,14 @@
-"""Project limits in a cluster, and the usage that the API reports."""
+"""Project limits and placement restrictions in a cluster, and the usage that the API reports."""
 
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.images import unique_image
 from tests.harness.projects import SHARED_IMAGES, create, lxc, temporary_project
+from tests.harness.restricted import Client
 
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 MIB = 1 << 20
@@ -117,3 +119,20 @@ def test_used_by_names_the_project_and_the_member_of_a_volume(cluster: Cluster) 
         for owner in ("projects/p", "storage-pools/default"):
             assert [url for url in cluster[1].get(f"/1.0/{owner}")["used_by"] if "/volumes/" in url] == urls
         assert [cluster[1].get(url)["location"] for url in urls] == ["m2", "m3"]
+
+
+@pytest.mark.extension("projects_restricted_cluster_target")
+def test_only_administrators_choose_a_member_unless_the_project_allows_it(cluster: Cluster, tmp_path: Path) -> None:
+    refusal, empty = "doesn't allow cluster member targeting .restricted.cluster.target", {"source": {"type": "none"}}
+    with temporary_project(cluster[1], "p", SHARED_IMAGES | {"restricted": "true"}):
+        client = Client.generate(tmp_path / "tenant").trust(cluster.members, ["p"])
+        create(cluster[1], "p", "by-admin", target="m1")
+        client.call(cluster[1], "POST", "/1.0/instances?project=p", {**empty, "name": "placed"})
+        assert cluster[1].get("/1.0/instances/placed?project=p")["location"] != "m1"
+        for path, body in (("", empty), ("/by-admin", {"migration": True})):
+            with pytest.raises(ApiError, match=refusal):
+                client.call(cluster[2], "POST", f"/1.0/instances{path}?project=p&target=m3", body)
+        cluster[1].patch("/1.0/projects/p", {"config": {"restricted.cluster.target": "allow"}})
+        client.call(cluster[1], "POST", "/1.0/instances/by-admin?project=p&target=m3", {"migration": True})
+        assert cluster[1].get("/1.0/instances/by-admin?project=p")["location"] == "m3"
+        cluster[1].delete(client.url)
