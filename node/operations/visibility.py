@@ -8,6 +8,8 @@ from lxdnode.node.auth.identity import Caller
 
 _PROJECT_OBJECT = re.compile(r"/1\.0/(?:instances|containers|images|profiles|projects|storage-pools/[^/]+/volumes)/")
 """Matches the URL of an object that belongs to a project. The events of all others are filed under `default`."""
+_SECRET_PARAMETER = re.compile(r"secret=[\w%-]+")
+"""Matches a secret of another server in a URL, which the error of a failed download or migration may quote."""
 
 
 def redact_operation(operation: dict[str, Any], author: str, caller: Caller) -> dict[str, Any]:
@@ -20,6 +22,7 @@ def redact_operation(operation: dict[str, Any], author: str, caller: Caller) -> 
     metadata = operation["metadata"] if operation["class"] == "task" else None
     resources = operation["resources"]
     return operation | {
+        "err": _SECRET_PARAMETER.sub("secret=(hidden)", operation["err"]),
         "metadata": metadata and {key: value for key, value in metadata.items() if key != "secret"},
         "resources": resources and {kind: caller.visible_urls(urls) for kind, urls in resources.items()},
     }

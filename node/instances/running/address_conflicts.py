@@ -21,6 +21,7 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 
@@ -151,9 +152,11 @@ def _check_no_overlap(wanted: Addresses, held: Addresses) -> None:
     for key, nic in wanted.items():
         if key in held:
             kind = "MAC" if key[1] == nic.hwaddr else "IP"
+            project, name = split_qualified(held[key].container)
+            holder = name if project == split_qualified(nic.container)[0] else "a container in another project"
             raise DriverError(
                 f'Failed start validation for device "{nic.device}": {kind} address "{key[1]}" already defined on '
-                f"another NIC, of {held[key].container}. Stop that container or change the address"
+                f"another NIC, of {holder}. Stop that container or change the address"
             )
 
 

@@ -141,6 +141,8 @@ def test_certificate_can_be_renamed_but_not_retyped(server: Daemon) -> None:
         "type": "client",
         "certificate": pair.certificate,
         "fingerprint": pair.fingerprint,
+        "restricted": False,
+        "projects": [],
     }
     _status, headers, _body = server.request("GET", url)
     server.patch(url, {"name": "desk"})

@@ -341,6 +341,22 @@ def test_live_migration_and_trusted_import_need_an_administrator(cluster: Cluste
     assert tenant.request(cluster[2], "POST", "/1.0/instances?project=ours&trusted=true", b"x", binary)[0] == 403
 
 
+def test_errors_reveal_no_foreign_container_or_secret(
+    cluster: Cluster, tenant: Client, owner: Client, cluster_fingerprint: str
+) -> None:
+    address = cluster[1].get(f"/1.0/instances/{MARK}?project={FOREIGN}")["config"]["volatile.eth0.hwaddr"]
+    create(cluster[1], "ours", "twin", cluster_fingerprint, "m1", config={"volatile.eth0.hwaddr": address})
+    try:
+        with pytest.raises(ApiError, match="another NIC, of a container in another project"):
+            tenant.call(cluster[2], "PUT", "/1.0/instances/twin/state?project=ours", {"action": "start"})
+    finally:
+        cluster[1].delete("/1.0/instances/twin?project=ours")
+    source = {"type": "image", "server": "https://127.0.0.1:1", "fingerprint": "a" * 64, "secret": MARK}
+    url = json.loads(cluster[1].request("POST", "/1.0/images?project=own", {"source": source})[2])["operation"]
+    assert MARK in cluster[1].get(f"{url}/wait")["err"]
+    assert "secret=(hidden)" in owner.call(cluster[2], "GET", url)["err"]
+
+
 @contextmanager
 def web_server(cluster: Cluster, status: int, headers: dict[str, str]) -> Iterator[tuple[str, list[str]]]:
     """Answer every request alike, at an address that is not a member's. Yield the URL and the requested paths."""

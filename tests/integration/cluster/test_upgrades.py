@@ -5,6 +5,7 @@ import os
 import signal
 import threading
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from http.client import HTTPException
 from pathlib import Path
@@ -229,6 +230,19 @@ def test_cluster_certificate_cannot_be_replaced_with_older_member(mixed: Cluster
     body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
     with pytest.raises(ApiError, match="m2, m3 must be upgraded first"):
         mixed[1].put("/1.0/cluster/certificate", body)
+
+
+def test_restricted_certificates_are_refused_with_older_member(mixed: Cluster) -> None:
+    """The last release would give them full access."""
+    pair = generate()
+    body = {"type": "client", "name": "x", "certificate": b64encode(pair.der).decode()}
+    refusal = "Restricted certificates cannot be used until all cluster members are upgraded: upgrade m2, m3"
+    for request in (body, {"type": "client", "token": True}):
+        with pytest.raises(ApiError, match=refusal):
+            mixed[1].post("/1.0/certificates", request | {"restricted": True})
+    mixed[1].post("/1.0/certificates", body)
+    with pytest.raises(ApiError, match=refusal):
+        mixed[1].patch(f"/1.0/certificates/{pair.fingerprint}", {"restricted": True})
 
 
 def test_older_member_does_not_trust_metrics_certificate(mixed: Cluster, tmp_path: Path) -> None:
