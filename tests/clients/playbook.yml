@@ -1,4 +1,4 @@
-# Creates a profile and a container. A second run (again=true) must change nothing.
+# Creates a profile, a project and containers. A second run (again=true) must change nothing.
 - hosts: localhost
   connection: local
   gather_facts: false
@@ -27,7 +27,25 @@
         wait_for_ipv4_addresses: false
       register: container
 
+    - name: a project
+      community.general.lxd_project:
+        url: "{{ url }}"
+        name: team
+        description: for ansible
+        config: {features.images: "false", features.profiles: "false", limits.containers: "2"}
+        merge_project: true
+      register: project
+
+    - name: a container of the same name in the project
+      community.general.lxd_container:
+        url: "{{ url }}"
+        project: team
+        name: from-ansible
+        state: started
+        source: {type: image, alias: bb}
+      register: tenant
+
     - name: nothing changes the second time
       ansible.builtin.assert:
-        that: not (again | bool) or not (profile.changed or container.changed)
-        fail_msg: "changed again: {{ profile }} {{ container }}"
+        that: not (again | bool) or not (profile.changed or container.changed or project.changed or tenant.changed)
+        fail_msg: "changed again: {{ profile }} {{ container }} {{ project }} {{ tenant }}"

@@ -31,8 +31,8 @@ def main() -> int:
     finally:
         cluster.stop()
         shutil.rmtree(directory, ignore_errors=True)
-    for name, is_well in results.items():
-        print(f"{name}: {'well' if is_well else 'FAILED'}")
+    for name, passed in results.items():
+        print(f"{name}: {'passed' if passed else 'FAILED'}")
     return list(results.values()).count(False)
 
 
