@@ -56,7 +56,9 @@ FILES = (
     "drivers/lxc/mounts.py",
     "drivers/lxc/forkserver/client.py",
     "drivers/storage/archive.py",
-    *(f"drivers/storage/btrfs/{name}.py" for name in ("backing_filesystem", "driver", "nesting", "quotas", "subvolumes")),
+    *(f"drivers/storage/btrfs/{name}.py" for name in (
+        "backing_filesystem", "driver", "nesting", "quotas", "subvolumes",
+    )),
     "drivers/storage/dir/driver.py",
     "drivers/storage/backing_device.py",
     "drivers/storage/fsutil.py",
