@@ -123,6 +123,12 @@ def parent(pid: int) -> int | None:
         return None
 
 
+def has_signal_handler(pid: int, number: int) -> bool:
+    """Return whether a process has installed a handler for a signal. Raises OSError if it no longer exists."""
+    mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigCgt:")[2].split(maxsplit=1)[0]
+    return bool(int(mask, 16) >> (number - 1) & 1)
+
+
 def pids() -> list[int]:
     """Return the PIDs of all processes on the host. Blocks."""
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - no object for each

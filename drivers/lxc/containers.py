@@ -26,6 +26,7 @@ from lxdnode.drivers.linux.netlink import network_namespace
 from lxdnode.drivers.linux.process import (
     Process,
     children,
+    has_signal_handler,
     parent,
     pids,
     read_strings,
@@ -168,16 +169,21 @@ class RunningContainer:
                 await self.init.wait()
 
     async def shut_down(self) -> None:
-        """Send init its shutdown signal until it exits. An init that has just started may miss the first one."""
+        """Ask init to shut down, and wait until it exits.
+
+        The kernel drops the signal until init has installed its handler, so it is repeated until then. Another one
+        would restart the handler of an init that is a shell script.
+        """
+        handled = None
         while self.init.alive:
-            self._send_shutdown_signal()
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Init has just exited.
+                is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
+                number = signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR
+                if number != handled:
+                    handled = number if has_signal_handler(self.init.pid, number) else None
+                    self.init.signal(number)
             with trio.move_on_after(_SHUTDOWN_RETRY_INTERVAL):
                 await self.init.wait()
-
-    def _send_shutdown_signal(self) -> None:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Init has just exited.
-            is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
-            self.init.signal(signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR)
 
     async def freeze(self, frozen: bool) -> None:
         """Freeze or thaw all of the container's processes.

@@ -348,13 +348,16 @@ def _commands() -> Iterator[bytes]:
 
 _LATE_INIT = b"#!/bin/sh\nsleep 1\ntrap 'exit 0' PWR\nwhile :; do sleep 0.1; done\n"
 """An init that installs its SIGPWR handler late. Until then the kernel drops the signal."""
+_SLOW_INIT = b"#!/bin/sh\ntrap 'sleep 3; exit 0' PWR\nwhile :; do sleep 60 & wait $!; done\n"
+"""An init whose SIGPWR handler starts over on each further signal."""
 
 
-def test_clean_stop_works_early_in_boot(server: Daemon, name: str) -> None:
+@pytest.mark.parametrize("script", [_LATE_INIT, _SLOW_INIT], ids=["late handler", "slow handler"])
+def test_clean_stop_works_early_in_boot(server: Daemon, name: str, script: bytes) -> None:
     create(server, name)
     files, init = f"/1.0/containers/{name}/files?path=/sbin/init", {"X-LXD-mode": "0755", "X-LXD-type": "file"}
     assert server.request("DELETE", files)[0] == 200
-    assert server.request("POST", files, _LATE_INIT, init)[0] == 200
+    assert server.request("POST", files, script, init)[0] == 200
     change(server, name, "start")
     change(server, name, "stop", timeout=20)
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
