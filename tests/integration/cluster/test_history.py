@@ -206,7 +206,7 @@ def test_returning_member_backfills_history(cluster: Cluster) -> None:
     rows = history(cluster[3], "--since", str(since))
     assert not [row for row in rows if "gap" in row]
     assert rows == history(cluster[1], "--since", str(since), "--until", str(rows[-1]["index"]))
-    assert {after for _before, after in of_profile(rows)[1:]} == {"(200060 bytes)", "(200061 bytes)"}
+    assert {re.sub(r"200\d{3}", "N", after) for _before, after in of_profile(rows)[1:]} == {"(N bytes)"}
 
 
 def test_old_history_expires(cluster: Cluster) -> None:

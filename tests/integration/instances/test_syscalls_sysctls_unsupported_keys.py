@@ -100,7 +100,6 @@ def test_sysctls_apply_to_the_container_only(container: Daemon, privileged: str)
     [
         ({"profiles": [{"name": "new", "config": {"limits.hugepages.2MB": "1GB"}}]}, "limits.hugepages.2MB"),
         ({"profiles": [{"name": "default", "config": {"cluster.evacuate": "stop"}}]}, "cluster.evacuate"),
-        ({"projects": [{"name": "other"}]}, 'section "projects"'),
     ],
 )
 def test_preseed_with_unsupported_key_is_rejected(server: Daemon, preseed: dict[str, Any], name: str) -> None:

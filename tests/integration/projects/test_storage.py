@@ -13,12 +13,15 @@ from tests.harness.projects import (
     temporary_project,
     write_note,
 )
+from tests.harness.requirements import require_thin_pools, require_zfs
 
 DRIVERS = ["dir", "btrfs", pytest.param("lvm", marks=pytest.mark.lab), pytest.param("zfs", marks=pytest.mark.lab)]
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_same_names_in_two_projects(server: Daemon, fingerprint: str, driver: str) -> None:
+    if requirement := {"lvm": require_thin_pools, "zfs": require_zfs}.get(driver):
+        requirement()
     projects, volumes = ("default", "my-team"), "/1.0/storage-pools/both/volumes/custom"
     devices = {
         "root": {"type": "disk", "path": "/", "pool": "both"},
