@@ -177,13 +177,15 @@ class RunningContainer:
         handled = None
         while self.init.alive:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Init has just exited.
-                is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
-                number = signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR
-                if number != handled:
+                if (number := self._shutdown_signal()) != handled:
                     handled = number if has_signal_handler(self.init.pid, number) else None
                     self.init.signal(number)
             with trio.move_on_after(_SHUTDOWN_RETRY_INTERVAL):
                 await self.init.wait()
+
+    def _shutdown_signal(self) -> int:
+        is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
+        return signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR
 
     async def freeze(self, frozen: bool) -> None:
         """Freeze or thaw all of the container's processes.
