@@ -120,7 +120,7 @@ groups:
           description: The pool is not mounted or does not respond. See the daemon's log.
 
       - alert: LxdNodeStoragePoolAlmostFull
-        expr: lxd_node_storage_pool_used_bytes / lxd_node_storage_pool_size_bytes > 0.85
+        expr: lxd_node_storage_pool_usage_ratio > 0.85
         for: 10m
         labels:
           severity: warning

@@ -30,7 +30,7 @@ async def check_members(context: Context) -> list[Finding]:
             type = "Offline cluster member"
             remedy = (
                 f"Start lxd-node on {name}, and check that {member.address} is reachable. If it is lost for good, run: "
-                f"lxc cluster remove --force {name}"
+                f"lxd-node cluster remove {name} --force"
             )
         elif status.status == BLOCKED:
             type, remedy = "Outdated cluster member", f"Upgrade lxd-node on {name} and restart it"

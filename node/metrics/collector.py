@@ -95,7 +95,8 @@ class Metrics:
     async def _add_pool(self, samples: Samples, name: str) -> None:
         try:
             with trio.fail_after(scaled_timeout(_POOL_TIMEOUT)):
-                resources = await self._pools.driver(name).resources()
+                driver = self._pools.driver(name)
+                resources, gauges = await driver.resources(), await driver.gauges()
         except (trio.TooSlowError, DriverError, NodeError, OSError) as error:
             logger.info("failed to read storage pool usage", pool=name, error=str(error) or "timeout")
             samples.add("lxd_node_storage_pool_up", 0, name)
@@ -103,6 +104,8 @@ class Metrics:
             samples.add("lxd_node_storage_pool_up", 1, name)
             samples.add("lxd_node_storage_pool_size_bytes", resources.total, name)
             samples.add("lxd_node_storage_pool_used_bytes", resources.used, name)
+            fullest = max((gauge.fraction for gauge in gauges), default=0.0)
+            samples.add("lxd_node_storage_pool_usage_ratio", min(fullest, 1.0), name)
 
     def _add_daemon(self, samples: Samples) -> None:
         node, view = self._node, self._node.store.view()

@@ -103,6 +103,12 @@ MEMBER_METRICS = (
     Metric("lxd_node_storage_pool_size_bytes", "gauge", ("pool",), "Size of a pool."),
     Metric("lxd_node_storage_pool_used_bytes", "gauge", ("pool",), "Used space of a pool."),
     Metric(
+        "lxd_node_storage_pool_usage_ratio",
+        "gauge",
+        ("pool",),
+        "How full a pool is, from 0 to 1. Unlike the used bytes, this includes metadata and reserved space.",
+    ),
+    Metric(
         "lxd_node_certificate_expiry_timestamp_seconds",
         "gauge",
         ("type", "fingerprint"),

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.metrics import scrape
 
 POOL = "/1.0/storage-pools/fast"
 
@@ -151,6 +152,7 @@ def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
     message = 'Storage pool "fast" has used 93% of its space: delete'
     within(10, "the status shows the warning", lambda: message in pool.command("cluster", "status").stdout.decode())
     assert message in pool.output()
+    assert scrape(pool).value("lxd_node_storage_pool_usage_ratio", pool="fast") == pytest.approx(0.93, abs=0.02)
 
 
 def test_pool_is_remounted_after_reboot(pool: Daemon) -> None:
