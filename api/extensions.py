@@ -221,6 +221,7 @@ ADDITIONAL = (
     Extension("projects_images_remote_cache_expiry", "full"),
     Extension("projects_images_auto_update", "full"),
     Extension("usedby_consistency", "full"),
+    Extension("image_profiles", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -20,6 +20,7 @@ from lxdnode.api.types.images import Source as Asked
 from lxdnode.drivers.images.architectures import host_architectures, number
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images import db as image_db
+from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images import pushes
 from lxdnode.node.images.downloads import DownloadOptions
 from lxdnode.node.images.files import IncomingImage
@@ -32,6 +33,7 @@ from lxdnode.node.instances.db import owner as find_owner
 from lxdnode.node.instances.publish import PublishSource, publish
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
@@ -53,7 +55,7 @@ async def list_images(request: ApiRequest) -> Response:
     records = image_db.all_images(view, _project(request), public_only=not request.caller.trusted)
     if not request.recursion and not request.query.get("filter"):
         return sync([_url(request, fingerprint) for fingerprint, _record in records])
-    images = (_render(view, _project(request), fingerprint, record) for fingerprint, record in records)
+    images = (_render(request, view, fingerprint, record) for fingerprint, record in records)
     rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
     return sync(rendered if request.recursion else [_url(request, image.fingerprint) for image in rendered])
 
@@ -293,14 +295,17 @@ async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
     view = await request.view()
     fingerprint, record = _find(request, view)
-    return sync(_render(view, _project(request), fingerprint, record), etag=_etag(record))
+    return sync(_render(request, view, fingerprint, record), etag=_etag(record))
 
 
 @blueprint.api_route(
     "PUT", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES, body=ImagePut, idempotent=True
 )
 async def replace_image(request: ApiRequest) -> Response:
-    """Replace an image's `auto_update`, `public` and `properties`. Omitted fields become false or empty."""
+    """Replace an image's `auto_update`, `public`, `properties` and `profiles`.
+
+    Omitted fields become false or empty, except that `profiles` becomes the default profile.
+    """
     return await _change(request, merges=False)
 
 
@@ -454,6 +459,9 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
         image_db.replace(
             tx, _project(request), fingerprint, public=public, auto_update=auto_update, properties=properties
         )
+        if body.profiles is not None or not merges:
+            profiles = [DEFAULT_PROFILE] if body.profiles is None else body.profiles
+            image_profiles.replace(tx, request.project, fingerprint, profiles)
 
     await request.transact(rule)
     return empty()
@@ -487,11 +495,13 @@ def _last_used(use: ImageUse | None) -> datetime:
     return to_datetime(use.last_used_at if use else ZERO_TIME)
 
 
-def _render(view: View, project: str, fingerprint: str, record: Record) -> Image:
+def _render(request: ApiRequest, view: View, fingerprint: str, record: Record) -> Image:
+    project = _project(request)
     return Image(
         auto_update=record.auto_update,
         properties=record.properties,
         public=record.public,
+        profiles=image_profiles.names(view, request.project, record),
         aliases=[AliasName(alias.name, alias.description) for alias in image_db.aliases(view, project, fingerprint)],
         architecture=record.architecture,
         cached=record.cached,

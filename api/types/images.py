@@ -59,6 +59,7 @@ class ImagePut(msgspec.Struct):
     auto_update: bool | None = None
     public: bool | None = None
     properties: dict[str, str] | None = None
+    profiles: list[str] | None = None
 
 
 class UpdateSource(msgspec.Struct):
@@ -71,11 +72,15 @@ class UpdateSource(msgspec.Struct):
 
 
 class Image(msgspec.Struct):
-    """An image. `update_source` is present only if it was downloaded from another server."""
+    """An image. `update_source` is present only if it was downloaded from another server.
+
+    A container that is created from the image without a list of profiles gets `profiles`.
+    """
 
     auto_update: bool
     properties: dict[str, str]
     public: bool
+    profiles: list[str]
     aliases: list[AliasName]
     architecture: str
     cached: bool

@@ -19,6 +19,7 @@ from lxdnode.node.images.records import (
     Alias,
     Image,
     ImageUse,
+    Remote,
     image_group,
 )
 from lxdnode.node.projects.records import IMAGES_FEATURE, check_has_feature, qualify
@@ -72,6 +73,16 @@ def all_images(view: View, project: str, *, public_only: bool = False) -> list[t
     """Return (fingerprint, record) for every image that is not being deleted, sorted by fingerprint."""
     matches = view.all(IMAGES, image_group(project))
     return [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
+
+
+def find_downloaded(view: View, project: str, source: Remote) -> Image | None:
+    """Return the newest local copy of a remote image, or None if it has not been downloaded."""
+    copies = (
+        image
+        for fingerprint, image in all_images(view, project)
+        if fingerprint == source.alias or source.is_same_image(image.update_source)
+    )
+    return max(copies, key=lambda image: image.uploaded_at, default=None)
 
 
 def projects_with(view: View, fingerprint: str) -> list[str]:
@@ -318,7 +329,7 @@ def check_auto_update_unchanged(view: View, project: str, fingerprint: str, auto
 
 
 def supersede(tx: Tx, project: str, old: str, new: str, auto_update: bool) -> None:
-    """Delete an image in favour of a newer one, which takes over its aliases and last-used time.
+    """Delete an image in favour of a newer one, which takes over its aliases, profiles and last-used time.
 
     Raises:
         NodeError: The old image's auto-update setting no longer equals `auto_update`, or the new image's update source
@@ -329,6 +340,9 @@ def supersede(tx: Tx, project: str, old: str, new: str, auto_update: bool) -> No
         _check_server(*find(tx, project, new), source.server)
     for alias in aliases(tx, project, old):
         replace_alias(tx, project, alias.name, new, alias.description)
+    profiles, successor = find(tx, project, old)[1].profiles, find(tx, project, new)[1]
+    if successor.profiles != profiles:
+        tx.put(IMAGES, new, msgspec.structs.replace(successor, profiles=profiles), image_group(project))
     used, since = tx.get(USES, old, image_group(project)), tx.get(USES, new, image_group(project)) or ImageUse()
     if used is not None and used.last_used_at > since.last_used_at:
         tx.put(USES, new, used, image_group(project))

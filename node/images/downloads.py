@@ -187,7 +187,7 @@ class Downloads:
         settings = self._node.settings
         if int(settings.in_project(project, "images.auto_update_interval")) > 0:
             for fingerprint, image in db.all_images(self._node.store.view(), project):
-                if image.auto_update and _is_same_source(image.update_source, source):
+                if image.auto_update and source.is_same_image(image.update_source):
                     return fingerprint
         auto_update = is_true(settings.in_project(project, "images.auto_update_cached"))
         options = DownloadOptions(auto_update=auto_update, cached=True, project=project)
@@ -197,15 +197,6 @@ class Downloads:
 def _require_same(actual: str, expected: str) -> None:
     if actual != expected:
         raise NodeError(f"Image fingerprint doesn't match. Got {actual} expected {expected}")
-
-
-def _is_same_source(known: Remote | None, source: Remote) -> bool:
-    """Return whether an image's recorded source matches `source`, whatever its certificate and whoever named it."""
-    return known is not None and (known.server, known.protocol, known.alias) == (
-        source.server,
-        source.protocol,
-        source.alias,
-    )
 
 
 class _Progress:

@@ -52,6 +52,14 @@ class Remote(Record, frozen=True):
             restricted=restricted,
         )
 
+    def is_same_image(self, other: "Remote | None") -> bool:
+        """Return whether two sources name the same image, whatever their certificates and whoever named them."""
+        return other is not None and (self.server, self.protocol, self.alias) == (
+            other.server,
+            other.protocol,
+            other.alias,
+        )
+
 
 class Image(Record, frozen=True):
     """Database record of an image, keyed by `image_group` and fingerprint.
@@ -62,6 +70,8 @@ class Image(Record, frozen=True):
         split: The metadata and the root file system are separate files.
         cached: The image was downloaded implicitly to create a container, and can expire.
         update_source: Where to check for a newer version. None if the image was not requested by alias.
+        profiles: The profiles for new containers, by the ID of the project that owns them (see `profiles.py`). A
+            project without an entry uses its default profile.
     """
 
     size: int
@@ -77,6 +87,7 @@ class Image(Record, frozen=True):
     uploaded_at: float = 0.0
     phase: Phase = "created"
     update_source: Remote | None = None
+    profiles: dict[str, list[str]] = {}
 
 
 class ImageUse(Record, frozen=True):

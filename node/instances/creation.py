@@ -8,12 +8,14 @@ import secrets
 import uuid
 from collections import Counter
 from collections.abc import Callable, Set
+from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol, TypedDict
 
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
+from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import db, instance_types, validation, volatile
@@ -85,7 +87,7 @@ class CreateRequest(Protocol):
 
     Attributes:
         instance_type: Size preset, such as `c2-m4`.
-        profiles: Profile names, or None for the default.
+        profiles: Profile names, or None for those of the source.
     """
 
     name: str
@@ -121,7 +123,11 @@ def member_for(view: View, node: Node, project: str, request: CreateRequest, tar
 
 def _members_with_volumes(view: View, project: str, request: CreateRequest) -> set[int]:
     """Return the IDs of the members that have all custom volumes of a new container, or none if it uses no volume."""
-    names = [DEFAULT_PROFILE] if request.profiles is None else request.profiles
+    names = request.profiles
+    if names is None and request.source.type == "image":
+        with suppress(NodeError):  # `resolve_request` reports it.
+            names = _image_source(view, project, request.source).profiles
+    names = [DEFAULT_PROFILE] if names is None else names
     profiles = [profile for id in validation.profile_ids(view, project, names) if (profile := view.get(PROFILES, id))]
     _config, devices = overlay(profiles, {}, request.devices)
     disks = [one for one in devices.values() if one.get("type") == "disk" and one.get("pool") and one.get("source")]
@@ -204,8 +210,13 @@ async def create(
             report = operation.progress("download_progress")
             project = effective_project(node.store.view(), wanted.project, IMAGES_FEATURE)
             fingerprint = await downloads.for_container(project, origin.source, requestor, report, secret=origin.secret)
-        origin = _local_image_source(node.store.view(), project, fingerprint)
-        wanted = replace(wanted, architecture=origin.architecture, config={**origin.config, **wanted.config})
+        origin = _local_image_source(node.store.view(), wanted.project, project, fingerprint)
+        wanted = replace(
+            wanted,
+            architecture=origin.architecture,
+            config={**origin.config, **wanted.config},
+            profiles=origin.profiles if wanted.profiles is None else wanted.profiles,
+        )
     id = new_id()
     await containers.create(id, wanted, origin, operation.id, requestor)
     return id
@@ -238,7 +249,7 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
     if request.type == "none":
         return ContainerSource()
     if request.type == "image":
-        return _image_source(view, effective_project(view, request.project or project, IMAGES_FEATURE), request)
+        return _image_source(view, project, request)
     if request.type == "copy":
         return _copy_source(view, node, request.project or project, request)
     if request.type == "migration":
@@ -250,24 +261,35 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
 
 
 def _image_source(view: View, project: str, request: CreateRequestSource) -> ContainerSource:
-    """Resolve an image source to a local or remote image."""
+    """Resolve the image source of a container in `project` to a local or remote image."""
     if not request.server:
-        return _local_image_source(view, project, _fingerprint(view, project, request))
+        owner = effective_project(view, request.project or project, IMAGES_FEATURE)
+        return _local_image_source(view, project, owner, _fingerprint(view, owner, request))
     if not (request.fingerprint or request.alias):
         raise Invalid("Property match is only supported for local images" if request.properties else _NO_IMAGE)
-    return RemoteImageSource(source=Remote.from_request(request), secret=request.secret)
+    remote = Remote.from_request(request)
+    # The profiles decide the placement and the project's checks, which precede the download.
+    downloaded = image_db.find_downloaded(view, effective_project(view, project, IMAGES_FEATURE), remote)
+    profiles = None if downloaded is None else image_profiles.names(view, project, downloaded)
+    return RemoteImageSource(source=remote, secret=request.secret, profiles=profiles)
 
 
-def _local_image_source(view: View, project: str, fingerprint: str) -> ImageSource:
-    """Return the container source for a local image, given a fingerprint prefix.
+def _local_image_source(view: View, project: str, owner: str, fingerprint: str) -> ImageSource:
+    """Return the source of a container in `project` for an image of the project `owner`, given a fingerprint prefix.
 
     Raises:
         NotFound: No image matches.
     """
-    fingerprint, image = image_db.find(view, project, fingerprint)
+    fingerprint, image = image_db.find(view, owner, fingerprint)
     config = {f"image.{key}": value for key, value in image.properties.items() if key}
     config |= {"volatile.base_image": fingerprint}
-    return ImageSource(fingerprint=fingerprint, project=project, architecture=image.architecture, config=config)
+    return ImageSource(
+        fingerprint=fingerprint,
+        project=owner,
+        architecture=image.architecture,
+        config=config,
+        profiles=image_profiles.names(view, project, image),
+    )
 
 
 def _fingerprint(view: View, project: str, request: CreateRequestSource) -> str:

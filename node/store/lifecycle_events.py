@@ -103,7 +103,7 @@ def _instance_child(collection: str, view: View, group: str, _id: str, record: S
 def _image(_view: View, group: str, fingerprint: str, record: Image) -> _Visible | None:
     if record.phase != "created":
         return None
-    content = (record.public, record.auto_update, record.properties, record.expires_at)
+    content = (record.public, record.auto_update, record.properties, record.expires_at, record.profiles)
     return _Visible(
         url("images", fingerprint, project=group or DEFAULT_PROJECT), content=content, context={"type": "container"}
     )

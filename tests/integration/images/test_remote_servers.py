@@ -156,6 +156,21 @@ def test_launch_uses_auto_updated_cached_image_despite_newer_one(other: Daemon, 
     assert sorted(member.get(IMAGES)) == sorted(f"{IMAGES}/{one}" for one in (old, new))
 
 
+def test_image_keeps_its_profiles_after_refresh(other: Daemon, member: Daemon) -> None:
+    old = upload(other, unique_image(1), "edge", public="true")
+    member.post(IMAGES, {"source": source(other, alias="edge"), "auto_update": True})
+    member.post("/1.0/profiles", {"name": "edge"})
+    member.patch(f"{IMAGES}/{old}", {"profiles": ["default", "edge"]})
+    new = upload(other, unique_image(2), public="true")
+    other.patch(f"{IMAGES}/aliases/edge", {"target": new})
+    member.post(f"{IMAGES}/{old}/refresh", {})
+    member.post(CONTAINERS, {"name": "one", "source": source(other, alias="edge")})
+    container = member.get(f"{CONTAINERS}/one")
+    member.delete(f"{CONTAINERS}/one")
+    member.delete("/1.0/profiles/edge")
+    assert (container["config"]["volatile.base_image"], container["profiles"]) == (new, ["default", "edge"])
+
+
 def test_cached_image_stays_cached_after_refresh(other: Daemon, member: Daemon) -> None:
     """Otherwise it would never expire."""
     old, new = upload(other, unique_image(1), "edge", public="true"), upload(other, unique_image(2), public="true")

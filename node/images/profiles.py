@@ -1,0 +1,65 @@
+"""The profiles that an image gives to a container that is created without any (API extension `image_profiles`).
+
+Projects that share an image but not their profiles each have their own list. A list holds profile IDs, so renaming or
+deleting a profile writes no image. The default profile is listed by name, because renaming its project changes its ID.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from lxdnode.node.errors import Invalid
+from lxdnode.node.images import db
+from lxdnode.node.images.records import IMAGES, Image, image_group
+from lxdnode.node.profiles.records import DEFAULT, PROFILES
+from lxdnode.node.projects.records import (
+    IMAGES_FEATURE,
+    PROFILES_FEATURE,
+    SCHEMA_VERSION,
+    effective_project,
+    names_of_ids,
+    project_id,
+    project_not_found,
+)
+from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.tables import Tx, View
+
+
+def names(view: View, project: str, image: Image) -> list[str]:
+    """Return the names of the profiles that an image gives to a container in `project`, in order."""
+    owner_id = project_id(view, effective_project(view, project, PROFILES_FEATURE))
+    listed = []
+    for id in image.profiles.get(owner_id or "", [DEFAULT]):
+        if id == DEFAULT:
+            listed.append(DEFAULT)
+        elif (profile := view.get(PROFILES, id)) is not None:
+            listed.append(profile.name)
+    return listed
+
+
+def replace(tx: Tx, project: str, prefix: str, profiles: Sequence[str]) -> None:
+    """Set the profiles that an image gives to the containers in `project`.
+
+    Raises:
+        Invalid: A profile does not exist or is listed twice, or some members would ignore the list.
+        NotFound: The image does not exist.
+    """
+    image_project = effective_project(tx, project, IMAGES_FEATURE)
+    fingerprint, image = db.find(tx, image_project, prefix)
+    if list(profiles) == names(tx, project, image):
+        return
+    require_schema_version(tx, SCHEMA_VERSION, "Image profiles")
+    owner = effective_project(tx, project, PROFILES_FEATURE)
+    if (owner_id := project_id(tx, owner)) is None:
+        raise project_not_found(owner)
+    ids: list[str] = []
+    for name in profiles:
+        if (id := DEFAULT if name == DEFAULT else tx.find(PROFILES.kind, name, owner)) is None:
+            raise Invalid(f"Profile '{name}' doesn't exist")
+        if id in ids:
+            raise Invalid(f"Profile '{name}' is listed more than once")
+        ids.append(id)
+    of_existing_projects = {id: listed for id, listed in image.profiles.items() if names_of_ids(tx, [id])}
+    changed = msgspec.structs.replace(image, profiles=of_existing_projects | {owner_id: ids})
+    db.check_size(changed)
+    tx.put(IMAGES, fingerprint, changed, image_group(image_project))
