@@ -145,7 +145,7 @@ ADDITIONAL = (
     Extension("server_instance_driver_operational", "full"),
     Extension("resources_gpu_usb", "full"),
     Extension("warnings", "full"),
-    # `lxc export --compression`: zstd takes a fraction of xz's time.
+    # `lxc export --compression`: zstd takes a fraction of gzip's time.
     Extension("backup_compression", "full"),
     Extension("backup_compression_algorithm", "full"),
     # `lxc import FILE NAME --storage POOL`: inspect a backup next to its original container.

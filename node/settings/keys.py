@@ -128,9 +128,7 @@ SERVER_KEYS = Table(
         Key(
             "backups.compression_algorithm",
             _compressor,
-            # On 30 MB of executables, xz's default level took 14 s and 200 MB of memory. This level takes 1.2 s and 29
-            # MB for 19% more output. LXD 3.x clients expect xz.
-            "xz -T2 -1",
+            "gzip",
             live=True,
             extension="backup_compression",
             doc="Compression program for backups, with its options, or none",

@@ -37,7 +37,7 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
         },
     }
     out = io.BytesIO()
-    with tarfile.open(fileobj=io.BytesIO(content), mode="r:xz") as old, tarfile.open(fileobj=out, mode="w") as new:
+    with tarfile.open(fileobj=io.BytesIO(content)) as old, tarfile.open(fileobj=out, mode="w") as new:
         for path, text in texts.items():
             entry, data = tarfile.TarInfo(f"backup/{path}"), json.dumps(text).encode()
             entry.size = len(data)

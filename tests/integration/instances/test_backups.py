@@ -64,7 +64,7 @@ def import_backup(server: Daemon, content: bytes) -> Any:
 
 def index_of(content: bytes) -> Any:
     """Return the member names and the parsed index of a backup tarball."""
-    with tarfile.open(fileobj=io.BytesIO(content), mode="r:xz") as archive:
+    with tarfile.open(fileobj=io.BytesIO(content), mode="r:gz") as archive:
         index = archive.extractfile("backup/index.yaml")
         assert index is not None
         return archive.getnames(), yaml.safe_load(index)
@@ -103,10 +103,10 @@ def test_import_restores_container_and_snapshots(server: Daemon, name: str) -> N
 
 @pytest.mark.extension("backup_compression", "backup_compression_algorithm")
 def test_compression_comes_from_request_or_server_config(server: Daemon, name: str) -> None:
-    assert export(server, name).startswith(b"\xfd7zXZ")
+    assert export(server, name).startswith(b"\x1f\x8b")
     assert export(server, name, compression_algorithm="none").startswith(b"backup/")
     server.patch("/1.0", {"config": {"backups.compression_algorithm": "zstd -3"}})
-    assert export(server, name, compression_algorithm="gzip").startswith(b"\x1f\x8b")
+    assert export(server, name, compression_algorithm="xz -1").startswith(b"\xfd7zXZ")
     content = export(server, name)
     server.patch("/1.0", {"config": {"backups.compression_algorithm": ""}})
     assert content.startswith(b"\x28\xb5\x2f\xfd")
@@ -138,11 +138,11 @@ def test_container_only_backup_has_no_snapshots(server: Daemon, name: str) -> No
 
 def test_lxc_export_and_import(server: Daemon, name: str, tmp_path: Path) -> None:
     server.put(f"/1.0/containers/{name}/state", {"action": "start"})
-    server.lxc("export", name, f"{tmp_path}/backup.tar.xz")
+    server.lxc("export", name, f"{tmp_path}/backup.tar.gz")
     assert server.get(f"/1.0/containers/{name}")["status"] == "Running"
     assert server.get(f"/1.0/containers/{name}/backups") == []
     server.lxc("delete", "--force", name)
-    server.lxc("import", f"{tmp_path}/backup.tar.xz")
+    server.lxc("import", f"{tmp_path}/backup.tar.gz")
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
     assert read_marker(server, name) == "now"
     assert b"before" in server.lxc("info", name).stdout
@@ -310,7 +310,7 @@ def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) ->
 
 def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "s"})
-    content = export(server, large, compression_algorithm="gzip")  # xz takes a minute on a busy machine.
+    content = export(server, large)
     server.delete(f"/1.0/containers/{large}")
     volumes = [server.directory / f"storage-pools/default/{kind}/{large}" for kind in ("containers", "snapshots")]
     assert server.request("POST", "/1.0/containers", content, HEADERS)[0] == 202

@@ -70,11 +70,11 @@ def test_orphans_are_adopted_into_their_project(server: Daemon) -> None:
 
 @pytest.mark.extension("projects_compression")
 def test_project_overrides_the_compression_algorithms(server: Daemon, fingerprint: str) -> None:
-    config = {"backups.compression_algorithm": "gzip", "images.compression_algorithm": "bzip2"}
+    config = {"backups.compression_algorithm": "xz -1", "images.compression_algorithm": "bzip2"}
     with temporary_project(server, "p", SHARED_IMAGES | config):
         create(server, "p", "c1", fingerprint)
         server.post("/1.0/instances/c1/backups?project=p", {"name": "b"})
-        assert server.request("GET", "/1.0/instances/c1/backups/b/export?project=p")[2].startswith(b"\x1f\x8b")
+        assert server.request("GET", "/1.0/instances/c1/backups/b/export?project=p")[2].startswith(b"\xfd7zXZ")
         published = server.post("/1.0/images?project=p", {"source": {"type": "container", "name": "c1"}})
         url = f"/1.0/images/{published['metadata']['fingerprint']}"
         assert server.request("GET", f"{url}/export")[2].startswith(b"BZh")
