@@ -139,12 +139,9 @@ def project_of_url(url: str) -> str:
 
 
 def container_url(project: str, name: str) -> str:
-    """Return the URL of a container or `CONTAINER/SNAPSHOT` for a `used_by` list.
-
-    The default project keeps the prefix that clients without project support know.
-    """
+    """Return the URL of a container or `CONTAINER/SNAPSHOT` for a `used_by` list."""
     container, _, snapshot = name.partition("/")
-    path = f"/1.0/{'containers' if project == DEFAULT_PROJECT else 'instances'}/{container}"
+    path = f"/1.0/instances/{container}"
     return with_project(path + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else ""), project)
 
 

@@ -188,7 +188,7 @@ def test_profile_used_by_lists_containers(server: Daemon) -> None:
     server.post("/1.0/profiles", {"name": "worn"})
     assert server.get("/1.0/profiles/worn")["used_by"] == []
     server.post("/1.0/containers", {"name": "wearer", "profiles": ["default", "worn"], "source": {"type": "none"}})
-    assert server.get("/1.0/profiles/worn")["used_by"] == ["/1.0/containers/wearer"]
+    assert server.get("/1.0/profiles/worn")["used_by"] == ["/1.0/instances/wearer"]
     with pytest.raises(ApiError, match="^Profile is currently in use"):
         server.delete("/1.0/profiles/worn")
     server.post("/1.0/profiles/worn", {"name": "worn-out"})

@@ -144,7 +144,7 @@ def test_placement_avoids_member_that_just_crashed(cluster: Cluster, names: list
         cluster[2].lxc("init", "bb", names[2])
         assert cluster[2].get(f"/1.0/containers/{names[2]}")["location"] in ("m1", "m2")
         users = cluster[2].get("/1.0/storage-pools/default")["used_by"]
-        assert {f"/1.0/containers/{name}" for name in names} <= set(users), "used_by must cover all members"
+        assert {f"/1.0/instances/{name}" for name in names} <= set(users), "used_by must cover all members"
     finally:
         cluster[3].start().wait_ready()
 

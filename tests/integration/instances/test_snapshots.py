@@ -66,7 +66,7 @@ def test_snapshot_captures_config_and_files(server: Daemon, name: str) -> None:
     }
     assert (server.directory / "snapshots" / name / "before/rootfs/root/mark").read_text() == "first"
     volume = server.get(f"/1.0/storage-pools/default/volumes/container/{name}/before")
-    assert volume["used_by"] == [f"/1.0/containers/{name}/snapshots/before"]
+    assert volume["used_by"] == [f"/1.0/instances/{name}/snapshots/before"]
     assert volume["used_by"][0] in server.get("/1.0/storage-pools/default")["used_by"]
 
 

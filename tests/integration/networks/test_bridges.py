@@ -157,7 +157,7 @@ def test_containers_get_leases_and_mark_network_in_use(cluster: Cluster, image: 
     assert [(one["hostname"], one["address"], one["type"]) for one in leases] == [("leased", "10.95.0.77", "static")]
     cluster[3].put("/1.0/containers/leased/state", {"action": "start"})
     within(15, "the container has its address", lambda: "10.95.0.77" in _addresses_of(cluster[3], "leased"))
-    assert cluster[3].get(f"{NETWORKS}/lxdbr0")["used_by"] == ["/1.0/containers/leased"]
+    assert cluster[3].get(f"{NETWORKS}/lxdbr0")["used_by"] == ["/1.0/instances/leased"]
     with pytest.raises(ApiError, match="The network is currently in use"):
         cluster[1].delete(f"{NETWORKS}/lxdbr0")
     cluster[3].put("/1.0/containers/leased/state", {"action": "stop", "force": True})

@@ -147,7 +147,7 @@ def test_volume_is_shared_between_containers(cluster: Cluster, image: bytes) -> 
     assert cluster[1].lxc("exec", "v2", "--", "cat", "/srv/file").stdout == b"hello\n"
     assert (cluster[2].directory / "storage-pools/default/custom/default_shared/file").read_text() == "hello\n"
     info = cluster[3].get(f"{volumes}/shared")
-    assert info["used_by"] == ["/1.0/containers/v1", "/1.0/containers/v2"]
+    assert info["used_by"] == ["/1.0/instances/v1", "/1.0/instances/v2"]
     with pytest.raises(ApiError, match="The storage volume is still in use by containers or profiles"):
         cluster[1].delete(f"{volumes}/shared")
     for name in ("v1", "v2"):
@@ -175,5 +175,5 @@ def test_container_volume_has_its_own_config(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers/keyed", {"name": "renamed"})
     info = cluster[2].get(f"{POOLS}/default/volumes/container/renamed")
     assert (info["config"], info["description"]) == ({"user.a": "b", "user.c": "d"}, "d")
-    assert (info["location"], info["used_by"]) == ("m2", ["/1.0/containers/renamed"])
+    assert (info["location"], info["used_by"]) == ("m2", ["/1.0/instances/renamed"])
     cluster[1].delete("/1.0/containers/renamed")
