@@ -59,7 +59,7 @@ def test_copy_under_load_is_consistent_on_another_member(cluster: Cluster, bank:
 def test_export_under_load_imports_consistently(cluster: Cluster, bank: PgbenchDatabase, tmp_path: Path) -> None:
     with bank.under_load():
         moved = bank.transaction_count()
-        cluster[1].lxc("export", "bank", f"{tmp_path}/backup", "--instance-only")
+        cluster[1].lxc("export", "bank", f"{tmp_path}/backup", "--instance-only", "--compression", "zstd")
     cluster[1].lxc("delete", "--force", "bank")
     cluster[1].lxc("import", f"{tmp_path}/backup")
     bank.boot()
