@@ -78,10 +78,15 @@ class Options(TypedDict, total=False):
 
 
 class ApiBlueprint(Blueprint):
-    """The routes of one API resource. `routes` maps Quart's endpoint names to their declarations."""
+    """The routes of one API resource. `routes` maps Quart's endpoint names to their declarations.
 
-    def __init__(self, name: str, import_name: str) -> None:
+    Args:
+        needs_project: The default of `Route.needs_project`. Resources that belong to no project ignore `?project`.
+    """
+
+    def __init__(self, name: str, import_name: str, *, needs_project: bool = True) -> None:
         super().__init__(name, import_name)
+        self._needs_project = needs_project
         self.routes: dict[str, Route] = {}
 
     def api_route(self, method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H]:
@@ -89,6 +94,8 @@ class ApiBlueprint(Blueprint):
 
         A path under /1.0/instances is also served under its alias /1.0/containers, which older clients use.
         """
+
+        options.setdefault("needs_project", self._needs_project)
 
         def declare(handler: H) -> H:
             self._add(Route(method, path, handler, **options))

@@ -27,7 +27,7 @@ from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
-blueprint = ApiBlueprint("certificates", __name__)
+blueprint = ApiBlueprint("certificates", __name__, needs_project=False)
 
 
 @blueprint.api_route("GET", "/1.0/certificates", permission=Permission.CLIENT, response=list[Certificate])

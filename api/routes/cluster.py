@@ -25,7 +25,7 @@ from lxdnode.node.members.records import STANDALONE, Member
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.keypair import check
 
-blueprint = ApiBlueprint("cluster", __name__)
+blueprint = ApiBlueprint("cluster", __name__, needs_project=False)
 
 
 @blueprint.api_route("GET", "/1.0/cluster", permission=Permission.CLIENT, extension="clustering", response=Cluster)

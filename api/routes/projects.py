@@ -17,7 +17,7 @@ from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
 from lxdnode.node.store.tables import Tx, View
 
-blueprint = ApiBlueprint("projects", __name__)
+blueprint = ApiBlueprint("projects", __name__, needs_project=False)
 
 
 @blueprint.api_route(
@@ -26,7 +26,6 @@ blueprint = ApiBlueprint("projects", __name__)
     permission=Permission.CLIENT,
     response=list[Project],
     extension="projects",
-    needs_project=False,
 )
 async def list_projects(request: ApiRequest) -> Response:
     """List the projects sorted by name, as URLs or, with `recursion`, as objects."""
@@ -42,7 +41,6 @@ async def list_projects(request: ApiRequest) -> Response:
     body=ProjectsPost,
     idempotent=True,
     extension="projects",
-    needs_project=False,
 )
 async def create_project(request: ApiRequest) -> Response:
     """Create a project. It gets its own images, profiles and volumes unless `features.*` says otherwise."""
@@ -57,7 +55,6 @@ async def create_project(request: ApiRequest) -> Response:
     permission=Permission.PROJECT_IN_PATH,
     response=Project,
     extension="projects",
-    needs_project=False,
 )
 async def show_project(request: ApiRequest) -> Response:
     """Get a project and its ETag."""
@@ -73,7 +70,6 @@ async def show_project(request: ApiRequest) -> Response:
     body=ProjectPut,
     idempotent=True,
     extension="projects",
-    needs_project=False,
 )
 async def replace_project(request: ApiRequest) -> Response:
     """Replace a project's description and config. Omitted fields become empty."""
@@ -87,7 +83,6 @@ async def replace_project(request: ApiRequest) -> Response:
     body=ProjectPut,
     idempotent=True,
     extension="projects",
-    needs_project=False,
 )
 async def patch_project(request: ApiRequest) -> Response:
     """Update a project, merging config by key. Omitted fields are unchanged."""
@@ -100,7 +95,6 @@ async def patch_project(request: ApiRequest) -> Response:
     permission=Permission.ADMIN,
     body=ProjectPost,
     extension="projects",
-    needs_project=False,
 )
 async def rename_project(request: ApiRequest) -> Response:
     """Rename an empty project. The response is an operation that does nothing, because LXD's clients expect one."""
@@ -127,7 +121,6 @@ async def rename_project(request: ApiRequest) -> Response:
     permission=Permission.ADMIN,
     idempotent=True,
     extension="projects",
-    needs_project=False,
 )
 async def delete_project(request: ApiRequest) -> Response:
     """Delete an empty project."""
@@ -141,7 +134,6 @@ async def delete_project(request: ApiRequest) -> Response:
     permission=Permission.PROJECT_IN_PATH,
     response=ProjectState,
     extension="project_usage",
-    needs_project=False,
 )
 async def show_project_state(request: ApiRequest) -> Response:
     """Get the limits of a project, and how much of each is allocated."""

@@ -20,7 +20,7 @@ from lxdnode.node.settings.keys import render
 from lxdnode.node.settings.settings import effective
 from lxdnode.node.store.tables import View
 
-blueprint = ApiBlueprint("server", __name__)
+blueprint = ApiBlueprint("server", __name__, needs_project=False)
 
 
 @blueprint.api_route("ANY", "/", permission=Permission.CLIENT, allow_untrusted=True)

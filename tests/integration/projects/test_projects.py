@@ -30,6 +30,8 @@ def test_create_edit_rename_and_delete(cluster: Cluster) -> None:
     assert shown["config"] == dict.fromkeys(INHERITS_ALL, "true") | {"user.team": "a"}
     assert shown["used_by"] == ["/1.0/profiles/default?project=one"]
     assert cluster[3].get("/1.0?project=one")["environment"]["project"] == "one"
+    for path in ("", "/certificates", "/cluster/members"):  # Clients send their current project, even if it is gone.
+        cluster[3].get(f"/1.0{path}?project=missing")
     cluster[2].patch("/1.0/profiles/default?project=one", {"config": {"user.kept": "1"}})
     cluster[3].lxc("project", "rename", "one", "two")
     assert cluster[1].get("/1.0/projects?project=one") == ["/1.0/projects/default", "/1.0/projects/two"]

@@ -307,7 +307,6 @@ async def test_quart_hooks_and_error_handlers_apply(tmp_path: Path) -> None:
 async def test_unknown_project_is_rejected_for_http_and_websockets(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         for response in (
-            await site.request("GET", "/1.0?project=other"),
             await site.request("GET", "/1.0/profiles?project=other"),
             await (await site.connect()).upgrade("/1.0/events?project=other"),
         ):
