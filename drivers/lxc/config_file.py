@@ -278,12 +278,21 @@ def _nics(nics: Iterable[Nic], gate: Iterable[Path]) -> Iterable[str]:
 
 
 def _mounts(mounts: Iterable[Mount]) -> Iterable[str]:
-    for mount in sorted(mounts, key=lambda mount: mount.path):
+    for mount in sorted(mounts, key=_target):
         options = mount.options
         if "optional" not in options:
             options = (*options, f"create={'dir' if mount.source.is_dir() else 'file'}")
-        source, target = (_escape(text) for text in (str(mount.source), mount.path.lstrip("/")))
+        source, target = (_escape(text) for text in (str(mount.source), _target(mount)))
         yield f"lxc.mount.entry = {source} {target} none {','.join(options)} 0 0"
+
+
+def _target(mount: Mount) -> str:
+    """Return a mount point relative to the container's root directory, without `..` components.
+
+    liblxc follows `..` out of the root file system. A volume that is mounted there can cover the sources of later
+    mounts with symlinks, and so bring any host directory into the container.
+    """
+    return os.path.normpath(f"/{mount.path}").lstrip("/") or "."
 
 
 def _escape(text: str) -> str:

@@ -169,3 +169,15 @@ def test_symlinks_cannot_lead_out_of_the_allowed_disk_paths(
             server.patch("/1.0/instances/c1?project=p", {"devices": {"d2": disk | {"path": "/srv"}}})
     with pytest.raises(ApiError, match="restricted.devices.disk.paths"):
         server.put("/1.0/instances/c1/state?project=p", {"action": "restart", "force": True})
+
+
+def test_mount_point_cannot_lead_out_of_the_container(
+    server: Daemon, projects: None, fingerprint: str, allowed: Path
+) -> None:
+    (allowed / "data").chmod(0o777)
+    outside = allowed / "data/mount-point"
+    server.post("/1.0/storage-pools/default/volumes/custom?project=p", {"name": "v1"})
+    disk = {"type": "disk", "pool": "default", "source": "v1", "path": "/.." * 16 + str(outside)}
+    create(server, "p", "c1", fingerprint, devices={"d1": disk}, start=True)
+    assert not outside.exists()
+    assert f" {outside} " in lxc(server, "p", "exec c1 -- cat /proc/mounts")
