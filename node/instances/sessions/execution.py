@@ -174,7 +174,7 @@ class ExecSession:
             devnull = os.open(os.devnull, os.O_RDWR)
             with await self._attach((devnull, devnull, devnull)) as command:
                 return await command.wait(), {}
-        logs = self._runner.paths(self._instance.name).logs
+        logs = self._runner.paths(self._instance.qualified_name).logs
         names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
         inside, (stdin, *outputs) = _pipes(await self._stream_owner())
         os.close(stdin)

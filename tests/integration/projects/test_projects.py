@@ -88,6 +88,9 @@ def test_containers_of_one_name_run_side_by_side_and_survive_a_crash(
         for project, pid in zip(projects, pids, strict=True):
             assert host.get(f"/1.0/instances/web/state?project={project}")["pid"] == pid
             assert lxc(client, project, "exec web -- cat /note /proc/sys/kernel/hostname") == f"{project}web\n"
+            command = {"command": ["cat", "/note"], "record-output": True}
+            output = client.post(f"/1.0/instances/web/exec?project={project}", command)["metadata"]["output"]
+            assert client.request("GET", output["1"])[2] == project.encode()
         for directory in ("containers", "networks/lxdbr0/dnsmasq.hosts"):
             assert sorted(path.name for path in (host.directory / directory).iterdir()) == ["blue_web", "web"]
         assert host.get("/internal/cluster/status")["unknown"] == []
