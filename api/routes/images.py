@@ -107,7 +107,7 @@ async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Ope
     if token is not None and isinstance(wanted, UploadOptions):
         wanted = pushes.upload_options(request.node.store.view(), token, wanted.filename)
     elif isinstance(wanted, UploadOptions):
-        wanted = replace(wanted, project=_project(request))
+        wanted = replace(wanted, project=_project(request), is_trusted=request.caller.is_admin)
     return operation(_import(request, incoming, wanted, token))
 
 

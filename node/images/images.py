@@ -39,6 +39,7 @@ class UploadOptions:
         project: The project that gets the image.
         expected: The expected fingerprint, or "" for any.
         times: Creation and expiry time, or None to use those in metadata.yaml.
+        is_trusted: An administrator uploads the image.
     """
 
     filename: str = ""
@@ -48,6 +49,7 @@ class UploadOptions:
     aliases: tuple[tuple[str, str], ...] = ()
     times: tuple[float, float] | None = None
     project: str = DEFAULT_PROJECT
+    is_trusted: bool = True
 
 
 class Images:
@@ -118,7 +120,8 @@ class Images:
         files = await incoming.finish()
         incoming.check(options.expected)
         fingerprint, image = incoming.fingerprint, await describe(files)
-        if options.expected or files.rootfs:  # The uploader may have split it differently than its author.
+        # The uploader may have split it differently than its author, and all projects share the files of a fingerprint.
+        if options.expected or files.rootfs or not options.is_trusted:
             with interruptible():
                 await check_file_boundary(files)
         point_of_no_return()

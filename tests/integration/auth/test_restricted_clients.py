@@ -20,6 +20,7 @@ from lxdnode.api import routes
 from lxdnode.api.auth import PROJECTS_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER
 from lxdnode.api.route import ANY, Route
 from lxdnode.drivers.linux.netlink import network_namespace
+from scripts import busybox
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.namespaces import run
 from tests.harness.projects import INHERITS_ALL, create, temporary_project
@@ -401,6 +402,13 @@ def test_private_image_cannot_be_claimed_by_fingerprint(
         local = {"type": "image", "fingerprint": cluster_fingerprint}
         owner.call(cluster[1], "POST", "/1.0/instances?project=own", {"source": local})
     assert cluster[1].get("/1.0/images?project=own") == []
+
+
+def test_fingerprint_of_a_split_image_cannot_be_taken_by_its_concatenation(cluster: Cluster, owner: Client) -> None:
+    """All projects share the files of a fingerprint, so no other project could add the real image."""
+    files = busybox.split(busybox.assemble(busybox.find_busybox()))
+    with pytest.raises(ApiError, match="Image is missing a rootfs"):
+        owner.call(cluster[1], "POST", "/1.0/images?project=own", b"".join(files))
 
 
 def test_daemon_does_not_connect_to_internal_addresses(
