@@ -10,7 +10,7 @@ from lxdnode.drivers.config import format_size, parse_integer, parse_size
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, Config, Expanded, expand
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects.records import Project
 from lxdnode.node.storage.records import Volume, custom_volumes
@@ -20,6 +20,7 @@ DISK = "limits.disk"
 _SUMS = ("limits.cpu", DISK, "limits.memory", "limits.processes")
 LIMITS = ("limits.containers", "limits.instances", "limits.networks", "limits.virtual-machines", *_SUMS)
 _SIZES = (DISK, "limits.memory")
+_ENFORCE = "limits.memory.enforce"
 
 
 @dataclass(frozen=True)
@@ -30,12 +31,14 @@ class Allocation:
         owner: Description of the object, such as `container "web"`.
         key: The object's key that sets the amount.
         value: The key's value.
+        remedy: How to make the amount countable, if not by setting the key to a fixed amount.
     """
 
     owner: str
     limit: str
     key: str = ""
     value: str = "1"
+    remedy: str = ""
 
     @property
     def amount(self) -> int | None:
@@ -51,10 +54,8 @@ class Allocation:
         if (amount := self.amount) is not None:
             return amount
         problem = f'has {self.key} "{self.value}"' if self.value else f"has no {self.key}"
-        raise Forbidden(
-            f'Project "{project.name}" has "{self.limit}", but {self.owner} {problem}: set it to a fixed '
-            f"{'size' if self.limit in _SIZES else 'number'} above zero"
-        )
+        remedy = self.remedy or f"set it to a fixed {'size' if self.limit in _SIZES else 'number'} above zero"
+        raise Forbidden(f'Project "{project.name}" has "{self.limit}", but {self.owner} {problem}: {remedy}')
 
 
 def _parser(limit: str) -> Callable[[str], int]:
@@ -79,8 +80,15 @@ def of_container(instance: Expanded) -> list[Allocation]:
         Allocation(owner, "limits.containers"),
         Allocation(owner, "limits.instances"),
         Allocation(owner, DISK, 'root disk "size"', root.get("size", "")),
-        *(Allocation(owner, limit, f'"{limit}"', instance.config.get(limit, "")) for limit in _SUMS if limit != DISK),
+        *(_of_key(owner, limit, instance.config) for limit in _SUMS if limit != DISK),
     ]
+
+
+def _of_key(owner: str, limit: str, config: Config) -> Allocation:
+    """Return what a container allocates by the key that has the limit's name. A soft memory limit bounds nothing."""
+    if limit == "limits.memory" and config.get(_ENFORCE) == "soft":
+        return Allocation(owner, limit, f'"{_ENFORCE}"', "soft", remedy='set it to "hard"')
+    return Allocation(owner, limit, f'"{limit}"', config.get(limit, ""))
 
 
 def of_volume(volume: Volume) -> Allocation:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from lxdnode.drivers.config import Key, Table, is_false, is_true
+from lxdnode.drivers.config import Key, Table, is_false, is_true, parse_integer
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.device import expand_network
 from lxdnode.drivers.linux.idmap import parse_raw
@@ -27,6 +27,10 @@ _DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
 MOUNT_OPTIONS = "block.mount_options"
 _ISOLATED = "security.idmap.isolated"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
+_MAX_AUTOSTART_DELAY = 30
+"""Seconds for which a container may delay the autostart of other projects' containers. A slow start can do the same."""
+_MAX_NICS = 16
+"""NICs per container. A bridge has 1023 ports for all projects."""
 
 Device = Mapping[str, str]
 
@@ -90,7 +94,7 @@ class _KeyRule:
     Attributes:
         restriction: The project key that must be `allow`, or "" if the key is always allowed.
         applies: Returns whether the restriction applies to a value.
-        reason: LXD's reason for refusing a value, or "" for a low-level key.
+        reason: The reason for refusing a value, in LXD's words if it has any, or "" for a low-level key.
     """
 
     restriction: str = ""
@@ -104,6 +108,13 @@ def _if_true(project: Project, value: str) -> bool:
 
 def _if_false(project: Project, value: str) -> bool:
     return is_false(value)
+
+
+def _is_long_delay(project: Project, value: str) -> bool:
+    try:
+        return parse_integer(value) > _MAX_AUTOSTART_DELAY
+    except ValueError:
+        return True
 
 
 def _maps_other_ids(project: Project, value: str) -> bool:
@@ -132,7 +143,7 @@ KEY_RULES = {
     **_declare(
         _KeyRule(),
         """
-        boot.autostart boot.autostart.delay boot.autostart.priority boot.stop.priority
+        boot.autostart boot.autostart.priority boot.stop.priority
         cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
@@ -176,6 +187,9 @@ KEY_RULES = {
         security.syscalls.intercept.bpf security.syscalls.intercept.bpf.devices security.syscalls.intercept.mknod
         security.syscalls.intercept.mount security.syscalls.intercept.setxattr
         """,
+    ),
+    "boot.autostart.delay": _KeyRule(
+        LOWLEVEL, _is_long_delay, f"Delays of more than {_MAX_AUTOSTART_DELAY} seconds are forbidden"
     ),
     "raw.idmap": _KeyRule(LOWLEVEL, _maps_other_ids),
     "security.nesting": _KeyRule("restricted.containers.nesting", _if_true, "Container nesting is forbidden"),
@@ -333,7 +347,13 @@ DEVICE_RULES = {
 
 
 def check_devices(view: View, project: Project, subject: str, devices: Mapping[str, Device]) -> None:
-    """Raise Forbidden if a restricted project may not use one of the devices of `subject`."""
+    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or so many NICs."""
+    nics = sum(device.get("type") == "nic" for device in devices.values())
+    if nics > _MAX_NICS and _setting(project, _NIC) == "managed":
+        raise Forbidden(
+            f'Too many network devices on {subject} of project "{project.name}": it has {nics}, and at most '
+            f"{_MAX_NICS} are allowed {_cite(project, _NIC)}"
+        )
     for name, device in sorted(devices.items()):
         prefix = f'Invalid device "{name}" on {subject} of project "{project.name}"'
         if device.get("type") not in DEVICE_RULES:

@@ -106,6 +106,7 @@ def test_undeclared_keys_and_devices_are_forbidden() -> None:
         ("security.syscalls.deny_default", "off", "lowlevel"),
         ("limits.kernel.rtprio", "99", "lowlevel"),
         ("nvidia.runtime", "true", "lowlevel"),
+        ("boot.autostart.delay", "31", "lowlevel"),
     ],
 )
 def test_forbidden_key_is_named_with_its_restriction(key: str, value: str, restriction: str) -> None:
@@ -247,3 +248,17 @@ def test_check_reads_only_the_containers_of_a_limited_project(
     monkeypatch.setattr(CONTAINERS, "decode", decode)
     admission.check_transaction(tx)
     assert {call.args[2] for call in decode.call_args_list} == expected
+
+
+def test_soft_memory_limit_cannot_evade_the_project_limit() -> None:
+    soft = {"limits.memory": "1MiB", "limits.memory.enforce": "soft"}
+    Database({"limits.instances": "1"}).transact(creation("c", config=soft))
+    with pytest.raises(Forbidden, match='has "limits.memory.enforce" "soft": set it to "hard"'):
+        Database({"limits.memory": "1GiB"}).transact(creation("c", config=soft))
+
+
+def test_restricted_container_cannot_take_all_ports_of_a_bridge() -> None:
+    database, nics = Database(RESTRICTED), {f"eth{number}": MANAGED_NIC for number in range(16)}
+    database.transact(creation("a", devices=nics))
+    with pytest.raises(Forbidden, match="Too many network devices .* it has 17, and at most 16"):
+        database.transact(creation("b", devices=nics | {"more": MANAGED_NIC}))
