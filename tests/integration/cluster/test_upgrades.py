@@ -41,20 +41,25 @@ def coming(directory: Path) -> Path:
     return versions.next_release(directory / "coming")
 
 
+def bootstrap_preseed(first: Daemon) -> bytes:
+    """Return a preseed, accepted by every version, that makes a server the first member of a cluster."""
+    wanted = {
+        "config": {"core.https_address": first.address, "core.trust_password": PASSWORD},
+        "cluster": {"enabled": True, "server_name": first.name},
+        "storage_pools": [POOL],
+    }
+    return json.dumps(wanted).encode()
+
+
 def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
     """Yield servers of one version, the first three of which are the voters of a cluster."""
     created = Cluster(directory, members, f"lxdv{os.getpid() % 1000}", "10.101.0")
     for member in created.members:
         use(member, source)
     first, *others = created.members[:3]
-    wanted = {
-        "config": {"core.https_address": first.address, "core.trust_password": PASSWORD},
-        "cluster": {"enabled": True, "server_name": first.name},
-        "storage_pools": [POOL],
-    }
     try:
         created.start()
-        first.command("init", "--preseed", stdin=json.dumps(wanted).encode())
+        first.command("init", "--preseed", stdin=bootstrap_preseed(first))
         for member in others:
             created.join(member)
         within(15, "all members are voters", lambda: all(one["database"] for one in shown(first).values()))
@@ -64,9 +69,9 @@ def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def old_three(directory: Path, released: Path) -> Iterator[Cluster]:
+def old_three(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members of the last release."""
-    yield from founded(directory / "o", released, 3)
+    yield from founded(directory / short_name(tmp_path), released, 3)
 
 
 @pytest.fixture
@@ -179,8 +184,9 @@ def finish(writers: dict[str, Writer]) -> None:
 def test_rolling_upgrade_and_downgrade_under_load(
     old_three: Cluster, writers: dict[str, Writer], released: Path
 ) -> None:
-    for source in (ROOT, released):
-        for member in old_three.members:
+    """A downgrade is possible until the last member is upgraded, which raises the schema version."""
+    for source, count in ((ROOT, 2), (released, 2), (ROOT, 3)):
+        for member in old_three.members[:count]:
             writer = writers[member.name]
             writer.restarting = True
             change_to(source, member)
@@ -189,8 +195,8 @@ def test_rolling_upgrade_and_downgrade_under_load(
             within(10, f"{member.name} accepts writes again", lambda w=writer, n=before: len(w.made) > n + 5)
             if source is released:  # Two members of that release take up to 2 s to reconnect, with no observable sign.
                 time.sleep(2)
-        if source is ROOT:
-            assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
+    assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
+    within(10, "the schema version is raised", lambda: level(old_three[1]) == SCHEMA_VERSION)
     finish(writers)
     assert [wrong for writer in writers.values() for wrong in writer.wrong] == []
     created = {name for writer in writers.values() for name in writer.made}
@@ -213,13 +219,18 @@ def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
 
 
 def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
-    created = Cluster(directory / "j", 2, f"lxdw{os.getpid() % 1000}", "10.101.1")
-    use(created[1], ROOT)
-    use(created[2], released)
+    """The second member is not upgraded, which keeps the cluster at the schema version of that release."""
+    created = Cluster(directory / "j", 3, f"lxdw{os.getpid() % 1000}", "10.101.1")
+    for member in created.members:
+        use(member, released)
     try:
-        created.start().form(storage_pools=[POOL])
+        first, second, third = created.start().members
+        first.command("init", "--preseed", stdin=bootstrap_preseed(first))
+        created.join(second)
+        change_to(ROOT, first)
+        created.join(third)
         assert {one["status"] for one in shown(created[1]).values()} == {"Online"}
-        created[1].post("/1.0/storage-pools/default/volumes/custom?target=m2", {"name": "there"})
+        created[1].post("/1.0/storage-pools/default/volumes/custom?target=m3", {"name": "there"})
     finally:
         created.stop()
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +58,7 @@ def test_request_to_hung_member_fails_fast_with_remedy(cluster: Cluster, stopped
 def test_list_is_fast_and_shows_hung_members_containers_as_error(cluster: Cluster, stopped: float) -> None:
     for depth in (1, 2, 2, 1):
         seconds, result = timed(lambda depth=depth: cluster[1].get(f"/1.0/containers?recursion={depth}"))
-        assert seconds < 2.5
+        assert seconds < scaled_timeout(2.5)
         assert [(one["name"], one["location"]) for one in result] == [("held", "m3")]
     assert time.monotonic() - stopped > 2
     assert (result[0]["status"], result[0]["status_code"]) == ("Error", 112)
