@@ -240,15 +240,24 @@ def _users() -> dict[str, int]:
     return users
 
 
-def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[StaticLease]) -> None:
-    """Replace a network's static leases with `hosts`, and make a running dnsmasq reload them."""
+def write_hosts(
+    directory: Path, config: Mapping[str, str], hosts: Iterable[StaticLease], before: Iterable[StaticLease] | None
+) -> None:
+    """Replace a network's static leases with `hosts`, and make a running dnsmasq reload them.
+
+    Args:
+        before: The leases last written with this configuration, if known. This saves reading one file per container.
+    """
     subdirectory = directory / "dnsmasq.hosts"
     wanted = host_files(config, hosts)
-    present = {path.name: path.read_text() for path in subdirectory.iterdir()}
+    if before is None:
+        present = {path.name: path.read_text() for path in subdirectory.iterdir()}
+    else:
+        present = host_files(config, before)
     if wanted == present:
         return
     for name in present.keys() - wanted.keys():
-        (subdirectory / name).unlink()
+        (subdirectory / name).unlink(missing_ok=True)
     for name, line in wanted.items():
         if present.get(name) != line:
             (subdirectory / name).write_text(line)

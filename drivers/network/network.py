@@ -151,10 +151,10 @@ class Network:
         if not self.directory.exists() and await trio.to_thread.run_sync(bridge.exists, self.name):
             raise DriverError(f"interface '{self.name}' already exists on this host and is not a managed network")
 
-    def write_hosts(self, hosts: Iterable[StaticLease]) -> None:
-        """Replace the network's static leases with `hosts`, if it has a dnsmasq."""
+    def write_hosts(self, hosts: Iterable[StaticLease], before: Iterable[StaticLease] | None = None) -> None:
+        """Replace the network's static leases, `before` if they are known, with `hosts`, if it has a dnsmasq."""
         if dnsmasq.is_needed(self.effective_config):
-            dnsmasq.write_hosts(self.directory, self.effective_config, hosts)
+            dnsmasq.write_hosts(self.directory, self.effective_config, hosts, before)
 
     def dhcp_server(self) -> DhcpServer:
         """Return the configuration and current leases of the network's DHCP server. Blocks."""

@@ -259,3 +259,11 @@ def overlay(
         expanded |= profile.config
         expanded_devices |= profile.devices
     return expanded | dict(config), expanded_devices | {name: dict(entry) for name, entry in devices.items()}
+
+
+def pause_between_scans(view: View, minimum: float) -> float:
+    """Return the seconds that a background task pauses after it has scanned all containers.
+
+    The pause grows by a millisecond per container, so that the task's share of the CPU stays the same.
+    """
+    return max(minimum, len(view.raw_records(CONTAINERS.name, "")) / 1000)

@@ -20,7 +20,7 @@ from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, pause_between_scans
 from lxdnode.node.networks import db, used_by
 from lxdnode.node.networks.records import NETWORKS, NOUN, Network
 from lxdnode.node.networks.repairs import NetworkRepairer
@@ -99,7 +99,7 @@ class Networks(ResourceReconciler[Network]):
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
                 await self._write_hosts()
-                await trio.sleep(_MIN_LEASE_WRITE_INTERVAL)
+                await trio.sleep(pause_between_scans(self._node.store.view(), _MIN_LEASE_WRITE_INTERVAL))
 
     async def write_static_leases(self, container: Expanded) -> None:
         """Ensure that a local container's static DHCP leases are written, before it requests an address."""
@@ -120,7 +120,7 @@ class Networks(ResourceReconciler[Network]):
             if hosts == before:
                 continue
             try:
-                bridge.write_hosts(hosts)
+                bridge.write_hosts(hosts, before)
                 removed = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
                 if stale := removed | self._displaced(bridge, hosts):
                     await bridge.release_leases(stale)

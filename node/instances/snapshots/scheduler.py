@@ -17,7 +17,16 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
 from lxdnode.node.instances.lifecycle import SCHEDULED
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, ScheduleCursor, expand
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    SNAPSHOTS,
+    STATUS,
+    STOPPED,
+    Expanded,
+    ScheduleCursor,
+    expand,
+    pause_between_scans,
+)
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.profiles import snapshot_keys
@@ -67,7 +76,7 @@ class Scheduler:
                 self._wake = trio.Event()
                 with trio.move_on_after(min(max(await self._scan() - time.time(), 0), _MAX_SLEEP)):
                     await self._wake.wait()
-                await trio.sleep(_MIN_SCAN_INTERVAL)
+                await trio.sleep(pause_between_scans(self._node.store.view(), _MIN_SCAN_INTERVAL))
 
     async def _watch(self, log: RaftNode, task_status: trio.TaskStatus[None]) -> None:
         async with log.watch(CONTAINERS.name, STATUS.name, PROFILES.name, PROJECTS.name, SNAPSHOTS.name) as changes:
