@@ -1,10 +1,14 @@
 """The permissions that routes declare, and the step that enforces them on clients that are restricted to projects."""
 
+import shutil
+from collections.abc import AsyncIterator
 from enum import Enum
 
 from lxdnode.api.request import ApiRequest
-from lxdnode.node.errors import Forbidden
-from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
+from lxdnode.drivers.config import format_size
+from lxdnode.node.errors import Forbidden, TooLarge
+from lxdnode.node.projects import limits
+from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE, get_project
 
 
 class Permission(Enum):
@@ -63,3 +67,26 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
         request.require_admin("changing an image volume")
     if permission in _FEATURES and volume_type != "container":  # A root volume is never inherited.
         request.require_feature(_FEATURES[permission])
+
+
+def limit_upload(request: ApiRequest, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Limit the size of a restricted client's image or backup, which is stored beside the database until it is checked.
+
+    The iterator raises TooLarge once the upload exceeds the project's `limits.disk` or half of the free space.
+    """
+    if request.caller.is_admin:
+        return chunks
+    project = get_project(request.node.store.view(), request.project)
+    bounds = [(shutil.disk_usage(request.node.directory).free // 2, "half of this member's free disk space")]
+    if (disk := limits.configured(project).get(limits.DISK)) is not None:
+        bounds.append((disk, f'"{limits.DISK}" of project "{project.name}"'))
+    return _at_most(chunks, *min(bounds))
+
+
+async def _at_most(chunks: AsyncIterator[bytes], limit: int, reason: str) -> AsyncIterator[bytes]:
+    size = 0
+    async for chunk in chunks:
+        size += len(chunk)
+        if size > limit:
+            raise TooLarge(f"The upload is larger than {format_size(limit)}, which is {reason}")
+        yield chunk

@@ -110,6 +110,17 @@ def test_images_together_must_fit_into_the_disk_limit(cluster: Cluster) -> None:
         assert len(list((member.directory / "images").iterdir())) == 1
 
 
+@pytest.mark.parametrize("path", ["images", "instances"])
+def test_upload_of_restricted_client_stops_at_the_disk_limit(cluster: Cluster, tmp_path: Path, path: str) -> None:
+    member, binary = cluster[2], {"Content-Type": "application/octet-stream"}
+    with temporary_project(member, "p", {"limits.disk": "1KiB"}):
+        client = Client.generate(tmp_path / "tenant").trust(cluster.members, ["p"])
+        status, body = client.request(member, "POST", f"/1.0/{path}?project=p", bytes(2048), binary)
+        member.delete(client.url)
+    assert status == 413 and "limits.disk" in body
+    assert not [*member.directory.glob("images/.incoming-*"), *member.directory.glob("backups/.import-*")]
+
+
 @pytest.mark.extension("usedby_consistency")
 def test_used_by_names_the_project_and_the_member_of_a_volume(cluster: Cluster) -> None:
     with temporary_project(cluster[1], "p"):

@@ -31,6 +31,7 @@ _TARBALL = "the tarball itself"
 _OWN = "a file that the daemon has made, where no container comes"
 ALLOWED_CALLS = {
     "api/forward.py: links.open": "a connection",
+    "api/permissions.py: shutil.disk_usage": "free space of the state directory",
     "api/routes/instance_exec.py: path.read_bytes": _OWN,
     "api/routes/instance_files.py: open": "a descriptor of Root's",
     "drivers/images/unpack.py: path.open": _TARBALL,
