@@ -25,8 +25,10 @@ def test_same_names_in_two_projects(server: Daemon, fingerprint: str, driver: st
     projects, volumes = ("default", "my-team"), "/1.0/storage-pools/both/volumes/custom"
     devices = {
         "root": {"type": "disk", "path": "/", "pool": "both"},
-        "data": {"type": "disk", "path": "/data", "pool": "both", "source": "data", "limits.read": "100MB"},
+        "data": {"type": "disk", "path": "/data", "pool": "both", "source": "data"},
     }
+    if driver != "zfs":  # A ZFS pool in a file has no block device to limit.
+        devices["data"]["limits.read"] = "100MB"
     with temporary_pool(server, "both", driver, {} if driver == "dir" else {"size": "4GiB"}):
         with temporary_project(server, "my-team"):
             for project in projects:
