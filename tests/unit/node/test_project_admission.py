@@ -257,6 +257,30 @@ def test_soft_memory_limit_cannot_evade_the_project_limit() -> None:
         Database({"limits.memory": "1GiB"}).transact(creation("c", config=soft))
 
 
+@pytest.mark.parametrize(
+    "device",
+    [
+        {"type": "gpu"},
+        {"type": "infiniband", "nictype": "physical", "parent": "ib0"},
+        {"type": "unix-block", "path": "/dev/sda", "major": "8", "minor": "0"},
+        {"type": "usb", "vendorid": "1234"},
+    ],
+    ids=lambda device: device["type"],
+)
+def test_host_device_needs_its_own_exception(device: dict[str, str]) -> None:
+    key, create = f"restricted.devices.{device['type']}", creation("c", devices={"host": device})
+    with pytest.raises(Forbidden, match=key):
+        Database(RESTRICTED | {"restricted.devices.proxy": "allow"}).transact(create)
+    Database(RESTRICTED | {key: "allow"}).transact(create)
+
+
+def test_qemu_key_needs_the_exception_for_virtual_machines() -> None:
+    key, create = "restricted.virtual-machines.lowlevel", creation("c", config={"raw.qemu": "-S"})
+    with pytest.raises(Forbidden, match=key):
+        Database(RESTRICTED).transact(create)
+    Database(RESTRICTED | {key: "allow"}).transact(create)
+
+
 def test_restricted_container_cannot_take_all_ports_of_a_bridge() -> None:
     database, nics = Database(RESTRICTED), {f"eth{number}": MANAGED_NIC for number in range(16)}
     database.transact(creation("a", devices=nics))
