@@ -29,7 +29,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.images.records import Remote
-from lxdnode.node.instances import creation, name_reservations, source, states, validation
+from lxdnode.node.instances import creation, name_reservations, placement, source, states, validation
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.backups import importer
@@ -211,6 +211,14 @@ async def _check_target_allowed(request: ApiRequest) -> None:
         restrictions.check_action(await request.view(), request.project, restrictions.TARGET)
 
 
+def _resolve_target(request: ApiRequest, view: View, workload: placement.Workload) -> int:
+    """Return the ID of the member that `target` selects, for a request that is forwarded to that member."""
+    target = request.query["target"]
+    if request.caller.member is not None and target.startswith(placement.GROUP_PREFIX):
+        return request.node.member  # The forwarding member has chosen.
+    return placement.resolve_target(view, request.node, workload, target)
+
+
 def _authorize_source(request: ApiRequest, requested: Source) -> None:
     """Raise Forbidden if the caller may not create a container from a source."""
     if requested.type == "image" and requested.server:  # The image is downloaded into the project.
@@ -230,7 +238,13 @@ async def _import(request: ApiRequest) -> Response:
     if is_trusted := is_true(request.query.get("trusted")):
         request.require_admin("importing a backup as trusted")
     view, target = await request.view(), request.query.get("target", "")
-    member = creation.choose_member(view, request.node, target, forwarded=True)
+    workload = placement.Workload(request.project)
+    if target:
+        member = _resolve_target(request, view, workload)
+    elif placement.accepts(view, request.project, request.node.member) or request.caller.member is not None:
+        member = request.node.member
+    else:
+        member = placement.choose_member(view, request.node, workload)
     if member != request.node.member:
         return forward(request, member)
     upload = limit_upload(request, request.stream())
@@ -431,7 +445,7 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
         instance.id
     ):
         return None
-    target = creation.choose_member(view, request.node, request.query["target"], forwarded=True)
+    target = _resolve_target(request, view, placement.Workload.of(instance))
     if target != request.node.member:
         return forward(request, target)
     new, requestor = name or instance.name, request.caller.author
@@ -446,7 +460,9 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
 def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
     """Move a container and its data to another member. With `live`, it may be running."""
     view, requestor = request.node.store.view(), request.caller.author
-    target = creation.choose_member(view, request.node, request.query["target"], forwarded=True)
+    target = placement.resolve_target(
+        view, request.node, placement.Workload.of(container), request.query["target"], exclude={request.node.member}
+    )
     if target == request.node.member:
         raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():

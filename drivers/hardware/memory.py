@@ -16,6 +16,11 @@ def usable() -> int:
     return _meminfo(_MEMINFO)["MemTotal"]
 
 
+def available() -> int:
+    """Return the kernel's estimate of the bytes that new processes can use without swapping."""
+    return _meminfo(_MEMINFO)["MemAvailable"]
+
+
 def memory() -> Memory:
     """Return the installed memory. Reserved memory counts as used, while the page cache and buffers do not."""
     info = _meminfo(_MEMINFO)

@@ -14,7 +14,7 @@ from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.node.cluster import health
 from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, first_transaction, new_cluster_id
 from lxdnode.node.local_state import exchange, log_recovery_errors, swap
-from lxdnode.node.members.members import LOCAL_VERSION_REPORT
+from lxdnode.node.members.members import local_report
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft import recovery
 from lxdnode.raft.node import RaftNode
@@ -23,6 +23,9 @@ from lxdnode.raft.storage.log import AppliedWatermark, Identity
 
 RaftTask = Callable[[RaftNode], Awaitable[None]]
 Dial = Callable[[int], Awaitable[trio.abc.Stream]]
+
+_REPORT_INTERVAL = 2.0
+"""Seconds between readings of the available memory, which is sent with the heartbeats."""
 
 
 class RaftSession:
@@ -47,9 +50,15 @@ class RaftSession:
                     await self._inner.start(self.log.run)
                     # Started here, so that it also runs during a resynchronization.
                     self._inner.start_soon(health.watch_disk_space, self.log)
+                    self._inner.start_soon(self._refresh_report)
                     task_status.started()
         finally:
             self._ended.set()
+
+    async def _refresh_report(self) -> None:
+        while True:
+            await trio.sleep(_REPORT_INTERVAL)
+            self.log.report(local_report())
 
     def start_tasks(self, tasks: Sequence[RaftTask]) -> None:
         """Start the tasks that depend on this Raft node, at most once.
@@ -229,7 +238,7 @@ class RaftSupervisor:
         )
 
     async def _started(self, log: RaftNode) -> RaftSession:
-        log.report(LOCAL_VERSION_REPORT)
+        log.report(local_report())
         session = RaftSession(log, self._nursery)
         await session.start()
         return session

@@ -6,21 +6,20 @@ It does not create the container or forward the request.
 
 import secrets
 import uuid
-from collections import Counter
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol, TypedDict
 
-from lxdnode.drivers.images.architectures import canonical, runnable_on
+from lxdnode.drivers.images.architectures import canonical
 from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import Remote
-from lxdnode.node.instances import db, instance_types, validation, volatile
+from lxdnode.node.instances import db, instance_types, placement, validation, volatile
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Expanded, expand, overlay
+from lxdnode.node.instances.records import KIND, Expanded, expand, overlay
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.source import (
     ContainerSource,
@@ -40,7 +39,6 @@ from lxdnode.node.projects import admission, restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, get_project
 from lxdnode.node.settings.keys import DEFAULT_ARCHITECTURE
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
 
 _NO_IMAGE = "Must specify one of alias, fingerprint or properties for init from image"
@@ -112,8 +110,9 @@ class CreateRequest(Protocol):
 def member_for(view: View, node: Node, project: str, request: CreateRequest, target: str, forwarded: bool) -> int:
     """Return the ID of the member that should create the container.
 
-    Unless `target` is given, a copy is created on its source's member, and any other container preferably on a member
-    that has its custom volumes.
+    Args:
+        target: A member's name, `@GROUP`, or "". Without it, a copy is created on its source's member if possible.
+        forwarded: Another member has already chosen this one.
 
     Raises:
         NodeError: The container cannot be created on any member.
@@ -125,22 +124,16 @@ def member_for(view: View, node: Node, project: str, request: CreateRequest, tar
         if target and member_db.resolve_target(view, target) != member:
             raise Invalid(f'Cannot refresh "{request.name}" on {target}: it is on {member_db.name_of(view, member)}')
         return member
-    if request.source.type == "copy" and not target and not forwarded:
-        return _source_member(view, project, request.source)
-    architecture = _source_architecture(view, project, request) or node.settings.in_project(
-        project, DEFAULT_ARCHITECTURE
-    )
-    preferred = _members_with_volumes(view, project, request)
-    return choose_member(view, node, target, forwarded, preferred, _architecture(architecture))
-
-
-def _source_architecture(view: View, project: str, request: CreateRequest) -> str:
-    """Return the architecture of a new container, or "" if it depends on the member, as with a remote image's alias."""
-    if request.source.type != "image":
-        return request.architecture
-    with suppress(NodeError):  # `resolve_request` reports it.
-        return _image_source(view, project, request.source).architecture
-    return ""
+    if target and not target.startswith(placement.GROUP_PREFIX):
+        return placement.check_target(view, project, member_db.resolve_target(view, target))
+    if forwarded or not (target or member_db.is_clustered(view)):
+        return node.member
+    if request.source.type == "copy" and not target:
+        source = _source_member(view, project, request.source)
+        if placement.accepts(view, project, source):
+            return source
+    workload = _workload(view, node, project, request)
+    return placement.choose_member(view, node, workload, group=target.removeprefix(placement.GROUP_PREFIX))
 
 
 def container_to_refresh(view: View, project: str, request: CreateRequest) -> str | None:
@@ -149,60 +142,26 @@ def container_to_refresh(view: View, project: str, request: CreateRequest) -> st
     return view.find(KIND, request.name, project) if is_refresh else None
 
 
-def _members_with_volumes(view: View, project: str, request: CreateRequest) -> set[int]:
-    """Return the IDs of the members that have all custom volumes of a new container, or none if it uses no volume."""
-    names = request.profiles
-    if names is None and request.source.type == "image":
+def _workload(view: View, node: Node, project: str, request: CreateRequest) -> placement.Workload:
+    """Return what the container of a creation request needs from its member."""
+    if request.source.type == "copy":
+        origin = _find_origin(view, node, project, request.source)
+    else:
+        origin = ContainerSource()
         with suppress(NodeError):  # `resolve_request` reports it.
-            names = _image_source(view, project, request.source).profiles
-    names = [DEFAULT_PROFILE] if names is None else names
-    profiles = [profile for id in validation.profile_ids(view, project, names) if (profile := view.get(PROFILES, id))]
-    _config, devices = overlay(profiles, {}, request.devices)
-    disks = [one for one in devices.values() if one.get("type") == "disk" and one.get("pool") and one.get("source")]
-    holders = [set(volumes_db.ids_for_disk(view, project, disk)) for disk in disks]
-    return set.intersection(*holders) if holders else set()
-
-
-def choose_member(
-    view: View, node: Node, target: str, forwarded: bool, preferred: Set[int] = frozenset(), architecture: str = ""
-) -> int:
-    """Return the ID of the member on which to place a new container.
-
-    This is `target` if given, or this member if the request was forwarded to it. Otherwise it is the member with the
-    fewest containers and snapshots, including pending ones. Currently reachable members are preferred over those that
-    merely count as online, and among them those in `preferred`.
-
-    Args:
-        architecture: An architecture that the member must be able to run, if it is chosen here.
-
-    Raises:
-        NodeError: The target member does not exist, or no member has the architecture.
-    """
-    if target:
-        return member_db.resolve_target(view, target)
-    if forwarded:
-        return node.member
-    online = _able_to_run(view, {member.number for member in node.members.online()} or {node.member}, architecture)
-    candidates = online & node.members.reachable() or online
-    candidates = candidates & preferred or candidates
-    if len(candidates) == 1:
-        return min(candidates)
-    counts = Counter(container.member for _, container in view.all(CONTAINERS))
-    for id in view.state.groups(SNAPSHOTS.name):
-        if container := view.get(CONTAINERS, id):
-            counts[container.member] += len(view.raw_records(SNAPSHOTS.name, id))
-    return min(candidates, key=lambda number: (counts[number], number))
-
-
-def _able_to_run(view: View, numbers: set[int], architecture: str) -> set[int]:
-    """Return those of the given members that can run an architecture, or raise NodeError if there is none."""
-    native = {member.number: member.architecture for member in member_db.members(view)}
-    able = {
-        one for one in numbers if not (architecture and native.get(one)) or architecture in runnable_on(native[one])
-    }
-    if not able:
-        raise NodeError(f"Requested architecture isn't supported by this host or any online member: {architecture}")
-    return able
+            origin = _find_origin(view, node, project, request.source)
+    names = origin.profiles if request.profiles is None else request.profiles
+    ids = validation.profile_ids(view, project, [DEFAULT_PROFILE] if names is None else names)
+    size = instance_types.limits(request.instance_type) if request.instance_type else {}
+    config, devices = overlay(
+        [profile for id in ids if (profile := view.get(PROFILES, id))],
+        origin.config | size | request.config,
+        origin.devices | request.devices,
+    )
+    # The architecture of a remote image's alias depends on the member.
+    architecture = origin.architecture or ("" if request.source.type == "image" else request.architecture)
+    architecture = architecture or node.settings.in_project(project, DEFAULT_ARCHITECTURE)
+    return placement.Workload(project, _architecture(architecture), config, devices)
 
 
 def resolve_request(

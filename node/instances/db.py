@@ -39,6 +39,7 @@ from lxdnode.node.instances.records import (
     overlay,
 )
 from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
@@ -128,6 +129,8 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
     validation.check_name(wanted.name)
     project = get_project(tx, wanted.project).name  # Conflicts with a concurrent deletion of the project.
     validation.check_name_in_project(project, wanted.name)
+    member_db.check_not_witness(tx, host.member)
+    member_db.check_not_evacuated(tx, host.member)
     if tx.find(KIND, wanted.name, project) is not None:
         raise NodeError(f"Container '{wanted.name}' already exists")
     name_reservations.check_free(tx, qualify(project, wanted.name))

@@ -5,12 +5,25 @@ from collections.abc import Iterable
 import msgspec
 
 from lxdnode.drivers.images.architectures import host_architectures
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.http.destinations import DestinationFilter
-from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, SERVING, STANDALONE, Cluster, Member, Phase
+from lxdnode.node.members.records import (
+    CLUSTER,
+    CLUSTERS,
+    KIND,
+    MEMBER_SETTINGS,
+    MEMBERS,
+    SERVING,
+    STANDALONE,
+    Cluster,
+    Member,
+    Phase,
+    is_witness,
+    settings_of,
+)
 from lxdnode.node.settings import candid
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import required_release
+from lxdnode.node.store.schema_version import require_schema_version, required_release
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 from lxdnode.node.tls.keypair import KeyPair, have_same_key
@@ -82,6 +95,36 @@ def check_own_key(view: View, number: int, certificate: str) -> None:
 def members(view: View) -> list[Member]:
     """Return the members that have finished joining and are not removed, sorted by ID."""
     return sorted((m for _id, m in view.all(MEMBERS) if m.phase in SERVING), key=lambda member: member.number)
+
+
+def hosts(view: View) -> list[Member]:
+    """Return the members that have pools, networks and images, which are all but the witnesses, sorted by ID."""
+    return [member for member in members(view) if not is_witness(view, member.number)]
+
+
+def check_not_witness(view: View, number: int) -> None:
+    """Raise Invalid if the member with the given ID is a witness."""
+    if is_witness(view, number):
+        raise Invalid(
+            f'Cluster member "{name_of(view, number)}" is a witness, which has no containers, storage or networks: '
+            "choose another member"
+        )
+
+
+def check_not_evacuated(view: View, number: int) -> None:
+    """Raise Forbidden if the member with the given ID is evacuated."""
+    if settings_of(view, number).evacuated:
+        raise Forbidden(f'Cluster member is evacuated: run "lxc cluster restore {name_of(view, number)}" first')
+
+
+def set_evacuated(tx: Tx, number: int, evacuated: bool) -> None:
+    """Mark a member as evacuated or as restored.
+
+    Raises:
+        Invalid: Some members run an older release, which would still place containers on it.
+    """
+    require_schema_version(tx, 4, "Evacuations")
+    tx.put(MEMBER_SETTINGS, str(number), msgspec.structs.replace(settings_of(tx, number), evacuated=evacuated))
 
 
 def find_member(view: View, number: int) -> Member | None:
@@ -214,6 +257,7 @@ def make_standalone(tx: Tx, number: int) -> None:
     tx.put(CLUSTERS, CLUSTER, Cluster())
     standalone = msgspec.structs.replace(old, name=STANDALONE, address="", phase="member", voter=True)
     tx.put(MEMBERS, str(number), standalone)
+    tx.delete(MEMBER_SETTINGS, str(number))
     if tx.find(KIND, old.name) == str(number):
         tx.release_name(KIND, old.name)
     tx.register_name(KIND, STANDALONE, str(number))
@@ -359,6 +403,8 @@ def remove(tx: Tx, departing: Member) -> None:
             cancel_removal(tx, other.number, current.number)
     candid.revoke_all(tx)
     tx.release_name(KIND, current.name)
+    if tx.get(MEMBER_SETTINGS, str(current.number)):
+        tx.delete(MEMBER_SETTINGS, str(current.number))
     tx.put(MEMBERS, str(current.number), msgspec.structs.replace(current, phase="removed", voter=False))
 
 
@@ -371,5 +417,5 @@ def _get_member(tx: Tx, number: int) -> Member:
 
 def destination_filter(view: View) -> DestinationFilter:
     """Return the filter that keeps the connections made for restricted clients away from the cluster's members."""
-    hosts = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
-    return DestinationFilter(frozenset(filter(None, hosts)))
+    addresses = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
+    return DestinationFilter(frozenset(filter(None, addresses)))

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from lxdnode.drivers.hardware import memory as host_memory
 from lxdnode.node.members.db import members
 from lxdnode.node.members.records import Member
 from lxdnode.node.settings.settings import Settings
@@ -43,8 +44,15 @@ class Members:
         raft_members = self._store.log.status().members
         return max(len(self.reachable() & set(raft_members.voters)) - raft_members.quorum, 0)
 
+    def memory(self) -> dict[int, "Memory"]:
+        """Return the memory of the members that have reported it, by ID. It is a few seconds old at most."""
+        reports = {
+            number: _memory_decoder.decode(report) for number, report in self._store.log.reports().items() if report
+        }
+        return {number: memory for number, memory in reports.items() if memory.memory_total}
+
     def online(self) -> list[Member]:
-        """Return the members that are online and not leaving, sorted by ID. New containers can be placed on them."""
+        """Return the members that are online and not leaving, sorted by ID."""
         threshold = self._settings.number("cluster.offline_threshold")
         ages = self._store.log.liveness()
         serving = [member for member in members(self._store.view()) if member.phase == "member"]
@@ -72,8 +80,21 @@ class DaemonVersion(msgspec.Struct, frozen=True):
     level: int
 
 
-LOCAL_VERSION_REPORT = msgspec.msgpack.encode(DaemonVersion(VERSION, SCHEMA_VERSION))
+class Memory(msgspec.Struct, frozen=True):
+    """The bytes of memory that a member's host has, and that it could give to new processes. 0 means unknown."""
+
+    memory_total: int = 0
+    memory_available: int = 0
+
+
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)
+_memory_decoder = msgspec.msgpack.Decoder(Memory)
+
+
+def local_report() -> bytes:
+    """Return what this member sends with its heartbeats: the fields of `DaemonVersion` and of `Memory`."""
+    parts = DaemonVersion(VERSION, SCHEMA_VERSION), Memory(host_memory.usable(), host_memory.available())
+    return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})
 
 
 def daemon_version(member: Member, reports: Mapping[int, bytes]) -> DaemonVersion:

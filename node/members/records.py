@@ -5,11 +5,13 @@ The member record is the single source of truth: trust between members and the R
 
 from typing import Literal
 
-from lxdnode.node.store.tables import Record, Table
+from lxdnode.node.store.tables import Record, Table, View
 
 Phase = Literal["joining", "learner", "member", "leaving", "removed"]
 STANDALONE = "none"
 """Member name of a server that is not clustered."""
+DEFAULT_GROUP = DEFAULT_DOMAIN = "default"
+WITNESS = "witness"
 
 
 class Member(Record, frozen=True):
@@ -68,6 +70,40 @@ class Member(Record, frozen=True):
         return self.level if self.level_of == self.incarnation else 1
 
 
+class MemberSettings(Record, frozen=True):
+    """Database record of what administrators have set for a member, stored at `(member-settings, "", NUMBER)`.
+
+    It is separate from `Member`, because Raft treats every write to that table as a membership change. A member with
+    the default settings has no record: use `settings_of`.
+
+    Attributes:
+        groups: Names of the member's cluster groups.
+        roles: The assigned roles. The database roles follow from `Member.voter` instead.
+        evacuated: The member takes no containers, and starts none, until it is restored.
+    """
+
+    description: str = ""
+    config: dict[str, str] = {}
+    groups: tuple[str, ...] = (DEFAULT_GROUP,)
+    failure_domain: str = DEFAULT_DOMAIN
+    roles: tuple[str, ...] = ()
+    evacuated: bool = False
+
+    @property
+    def is_witness(self) -> bool:
+        """Whether the member only votes, and has no containers, volumes, images, pools or networks."""
+        return WITNESS in self.roles
+
+
+class ClusterGroup(Record, frozen=True):
+    """Database record of a cluster group, stored at `(cluster-groups, "", NAME)`.
+
+    Its members are recorded in `MemberSettings.groups`. The default group has no record until it is edited.
+    """
+
+    description: str = ""
+
+
 class Cluster(Record, frozen=True):
     """Database record that holds whether clustering is enabled, and the cluster's PEM certificate and key.
 
@@ -82,7 +118,20 @@ class Cluster(Record, frozen=True):
 
 MEMBERS = Table("members", Member)
 CLUSTERS = Table("cluster", Cluster)
+MEMBER_SETTINGS = Table("member-settings", MemberSettings)
+CLUSTER_GROUPS = Table("cluster-groups", ClusterGroup)
 KIND = "member"
 CLUSTER = "cluster"
 SERVING = ("member", "learner", "leaving")
 """Phases in which a member is listed and may receive requests."""
+_DEFAULT_SETTINGS = MemberSettings()
+
+
+def settings_of(view: View, number: int) -> MemberSettings:
+    """Return the settings of the member with the given ID."""
+    return view.get(MEMBER_SETTINGS, str(number)) or _DEFAULT_SETTINGS
+
+
+def is_witness(view: View, number: int) -> bool:
+    """Return whether the member with the given ID is a witness."""
+    return settings_of(view, number).is_witness

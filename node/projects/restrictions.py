@@ -26,6 +26,7 @@ _NIC, _NETWORKS = "restricted.devices.nic", "restricted.networks.access"
 _DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
 MOUNT_OPTIONS = "block.mount_options"
 _ISOLATED = "security.idmap.isolated"
+CLUSTER_GROUPS = "restricted.cluster.groups"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
 _MAX_AUTOSTART_DELAY = 30
 """Seconds for which a container may delay the autostart of other projects' containers. A slow start can do the same."""
@@ -72,6 +73,12 @@ def allows(view: View, name: str, restriction: str) -> bool:
     """Return whether the project `name` allows an action: BACKUPS, SNAPSHOTS, TARGET or LOWLEVEL."""
     project = find_project(view, name)
     return project is None or not _blocks(project, restriction)
+
+
+def allowed_cluster_groups(view: View, name: str) -> list[str]:
+    """Return the cluster groups to which the project `name` is confined, or [] if it may use every member."""
+    project = find_project(view, name)
+    return split_list(project.config.get(CLUSTER_GROUPS, "")) if project and is_restricted(project) else []
 
 
 def check_action(view: View, name: str, restriction: str) -> None:

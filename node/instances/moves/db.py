@@ -13,6 +13,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, check_created, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.members import db as member_db
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
@@ -71,6 +72,7 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     instance = expand(tx, id)
     container = instance.container
     _check_moving(container, operation)
+    member_db.check_not_witness(tx, host.member)
     kept = dict(instance.status.volatile)
     volatile.change_member(tx, id, container.member, host.member, host.range, instance.config, kept)
     before, after = (volatile.get("volatile.idmap.next", "[]") for volatile in (instance.status.volatile, kept))

@@ -48,7 +48,7 @@ def test_placement_follows_the_architecture(mixed: Cluster, image: bytes) -> Non
     assert [place(name, dict(empty)) for name in "cdef"] == ["m2"] * 4
     with temporary_project(api, "own", {"features.profiles": "false", "images.default_architecture": native}):
         assert place("g", dict(empty), "own") == "m1"
-    with pytest.raises(ApiError, match="any online member: ppc64le"):
+    with pytest.raises(ApiError, match="m2 is s390x and cannot run the architecture ppc64le"):
         place("h", {**empty, "architecture": "ppc64el"})
     with pytest.raises(ApiError, match="isn't supported"):
         api.patch("/1.0", {"config": {"images.default_architecture": "z80"}})

@@ -1,0 +1,267 @@
+"""Choose the cluster member for a container, or explain why no member fits (doc/clustering.md, "Placement").
+
+Everything is read from the database and from the reports that members send with their heartbeats, so a decision never
+waits for another member.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from lxdnode.drivers.config import parse_integer, parse_size
+from lxdnode.drivers.images.architectures import runnable_on
+from lxdnode.drivers.storage import registry
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Container, Devices, Expanded
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.members import Memory
+from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, Member, settings_of
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects import restrictions
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import View
+
+GROUP_PREFIX = "@"
+_LIMIT = "limits.memory"
+_LOW_MEMORY = 0.1
+"""A member with less than this share of its memory available is used only if all others are as short of it."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What a container needs from a member.
+
+    Attributes:
+        architecture: "" if any will do.
+        config: Expanded configuration.
+        devices: Expanded devices.
+    """
+
+    project: str
+    architecture: str = ""
+    config: Config = field(default_factory=dict)
+    devices: Devices = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, instance: Expanded) -> "Workload":
+        """Return the needs of an existing container."""
+        return cls(instance.project, instance.container.architecture, instance.config, instance.devices)
+
+
+class NoMemberFits(NodeError):
+    """No member can take a container. `reasons` holds the reason for each member that was considered, by name."""
+
+    def __init__(self, reasons: Mapping[str, str]) -> None:
+        details = "; ".join(f"{name} {reason}" for name, reason in reasons.items()) or "there is no other member"
+        super().__init__(f"No suitable cluster member could be found: {details}")
+        self.reasons = reasons
+
+
+def choose_member(
+    view: View,
+    node: Node,
+    workload: Workload,
+    *,
+    group: str = "",
+    exclude: Collection[int] = (),
+    among: Collection[int] | None = None,
+    planned: Iterable[tuple[int, Workload]] = (),
+    needs_memory: bool = True,
+) -> int:
+    """Return the ID of the best member for a container.
+
+    Reachable members come before those that merely count as online, then those that hold its volumes on a shared pool.
+    Members that are short of memory come last. A container with `limits.memory` then goes where the limits of the
+    other containers leave the most memory. The remaining tie is broken by the number of containers and snapshots.
+
+    Args:
+        group: Consider only the members of this cluster group.
+        exclude: IDs of members not to consider.
+        among: IDs of the only members to consider.
+        planned: Containers that have been assigned to a member ID, but are not yet recorded there.
+        needs_memory: Reject members with less available memory than `limits.memory`, instead of ranking them last.
+
+    Raises:
+        NoMemberFits: No member can take the container.
+        NotFound: The group does not exist.
+        Forbidden: The project may not use the group.
+    """
+    if group:
+        _check_group(view, workload.project, group)
+    online = {member.number for member in node.members.online()} or {node.member}
+    memory = node.members.memory()
+    reasons, candidates = {}, []
+    for member in member_db.members(view):
+        number = member.number
+        if number in exclude or (among is not None and number not in among):
+            continue
+        reason = (
+            _unsuitable(view, member, workload)
+            or _unscheduled(view, number, group)
+            or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
+            or (_lacks_memory(workload, memory.get(number)) if needs_memory else "")
+        )
+        if reason:
+            reasons[member.name] = reason
+        else:
+            candidates.append(number)
+    if not candidates:
+        raise NoMemberFits(reasons)
+    candidates = sorted(node.members.reachable().intersection(candidates)) or candidates
+    return candidates[0] if len(candidates) == 1 else _least_loaded(view, workload, candidates, memory, planned)
+
+
+def resolve_target(view: View, node: Node, workload: Workload, target: str, exclude: Collection[int] = ()) -> int:
+    """Return the ID of the member that `?target=NAME` names, or of the best one for `?target=@GROUP`.
+
+    A member that is named is used regardless of its memory and its `scheduler.instance`.
+
+    Args:
+        exclude: IDs of members not to choose from a group.
+
+    Raises:
+        NodeError: The member or group does not exist, or cannot take the container.
+    """
+    if target.startswith(GROUP_PREFIX):
+        return choose_member(view, node, workload, group=target.removeprefix(GROUP_PREFIX), exclude=exclude)
+    number = check_target(view, workload.project, member_db.resolve_target(view, target))
+    if reason := _unsuitable(view, member_db.get_by_name(view, target), workload):
+        raise Invalid(f"Cannot move the container: {target} {reason}")
+    return number
+
+
+def check_target(view: View, project: str, number: int) -> int:
+    """Check that a project may put containers on the member with ID `number`, and return that ID.
+
+    Raises:
+        Invalid: The member is a witness.
+        Forbidden: The member is evacuated, or outside the project's cluster groups.
+    """
+    member_db.check_not_witness(view, number)
+    member_db.check_not_evacuated(view, number)
+    if reason := _outside_project(view, project, number):
+        raise Forbidden(f"Project isn't allowed to use this cluster member: {member_db.name_of(view, number)} {reason}")
+    return number
+
+
+def accepts(view: View, project: str, number: int) -> bool:
+    """Return whether a project may put containers on the member with ID `number`."""
+    return not _closed(view, project, number)
+
+
+def _check_group(view: View, project: str, group: str) -> None:
+    if group != DEFAULT_GROUP and view.get(CLUSTER_GROUPS, group) is None:
+        raise NotFound(f'Cluster group "{group}" not found')
+    if (allowed := restrictions.allowed_cluster_groups(view, project)) and group not in allowed:
+        raise Forbidden(
+            f'Project isn\'t allowed to use this cluster group: {restrictions.CLUSTER_GROUPS} is "{",".join(allowed)}"'
+        )
+
+
+# Each of the following returns why a member does not fit, as the rest of a sentence about it, or "" if it does.
+
+
+def _closed(view: View, project: str, number: int) -> str:
+    settings = settings_of(view, number)
+    if settings.is_witness:
+        return "is a witness"
+    return "is evacuated" if settings.evacuated else _outside_project(view, project, number)
+
+
+def _outside_project(view: View, project: str, number: int) -> str:
+    allowed = restrictions.allowed_cluster_groups(view, project)
+    if allowed and member_db.is_clustered(view) and set(allowed).isdisjoint(settings_of(view, number).groups):
+        return f"is in none of the project's {restrictions.CLUSTER_GROUPS} ({', '.join(allowed)})"
+    return ""
+
+
+def _unsuitable(view: View, member: Member, workload: Workload) -> str:
+    if reason := _closed(view, workload.project, member.number):
+        return reason
+    if workload.architecture and member.architecture and workload.architecture not in runnable_on(member.architecture):
+        return f"is {member.architecture} and cannot run the architecture {workload.architecture}"
+    for disk, holders in _attached_volumes(view, workload):
+        if (
+            member.number not in holders
+            and not registry.find(view.get_by_name(POOLS, disk["pool"])[1].driver).is_shared
+        ):
+            names = ", ".join(member_db.name_of(view, number) for number in sorted(holders))
+            return (
+                f'does not have the attached volume "{disk["source"]}" of pool "{disk["pool"]}", which is on {names} '
+                "(detach it, or copy it first)"
+            )
+    return ""
+
+
+def _unscheduled(view: View, number: int, group: str) -> str:
+    settings = settings_of(view, number)
+    if group and group not in settings.groups:
+        return f'is not in the group "{group}"'
+    mode = settings.config.get("scheduler.instance", "all")
+    return f"has scheduler.instance={mode}" if mode == "manual" or (mode == "group" and not group) else ""
+
+
+def _lacks_memory(workload: Workload, memory: Memory | None) -> str:
+    if memory is None or _limit_bytes(workload.config.get(_LIMIT, ""), memory) <= memory.memory_available:
+        return ""
+    return f"has {memory.memory_available >> 20}MiB of memory available, but {_LIMIT} is {workload.config[_LIMIT]}"
+
+
+def _least_loaded(
+    view: View,
+    workload: Workload,
+    candidates: list[int],
+    memory: Mapping[int, Memory],
+    planned: Iterable[tuple[int, Workload]],
+) -> int:
+    """Return the ID of the candidate that ranks first, as described in `choose_member`."""
+    containers = [container for _id, container in view.all(CONTAINERS)]
+    limits = [(number, other.config.get(_LIMIT, "")) for number, other in planned]
+    limits += [(container.member, _limit_of(view, container)) for container in containers]
+    counts = Counter(number for number, _limit in limits)
+    for id in view.state.groups(SNAPSHOTS.name):
+        if container := view.get(CONTAINERS, id):
+            counts[container.member] += len(view.raw_records(SNAPSHOTS.name, id))
+    uncommitted = Counter[int]()
+    # Members that run an older release report no memory, and could not be compared.
+    if workload.config.get(_LIMIT) and memory.keys() >= set(candidates):
+        uncommitted.update({number: memory[number].memory_total for number in candidates})
+        for number, limit in limits:
+            if number in uncommitted:
+                uncommitted[number] -= _limit_bytes(limit, memory[number])
+
+    volumes = Counter(number for _disk, holders in _attached_volumes(view, workload) for number in holders)
+
+    def rank(number: int) -> tuple[int, ...]:
+        own = memory.get(number)
+        is_low = own is not None and own.memory_available < own.memory_total * _LOW_MEMORY
+        # Equal servers differ by a few megabytes, which must not outweigh the number of containers.
+        room = round(uncommitted[number] / 2**26)
+        return -volumes[number], bool(_lacks_memory(workload, own)), is_low, -room, counts[number], number
+
+    return min(candidates, key=rank)
+
+
+def _attached_volumes(view: View, workload: Workload) -> Iterator[tuple[Mapping[str, str], Collection[int]]]:
+    """Yield each disk device with an existing custom volume, and the IDs of the members that have the volume."""
+    for device in workload.devices.values():
+        is_volume = device.get("type") == "disk" and device.get("pool") and device.get("source")
+        if is_volume and (holders := volumes_db.ids_for_disk(view, workload.project, device)):
+            yield device, holders
+
+
+def _limit_of(view: View, container: Container) -> str:
+    """Return a container's expanded `limits.memory`, without the cost of expanding everything else."""
+    profiles = (view.get(PROFILES, id) for id in reversed(container.profiles))
+    configs = (container.config, *(profile.config for profile in profiles if profile))
+    return next((config[_LIMIT] for config in configs if _LIMIT in config), "")
+
+
+def _limit_bytes(limit: str, memory: Memory) -> int:
+    """Convert `limits.memory` to bytes on a member. It is 0 if unset or invalid, which validation reports."""
+    try:
+        return memory.memory_total * parse_integer(limit[:-1]) // 100 if limit.endswith("%") else parse_size(limit)
+    except ValueError:
+        return 0
