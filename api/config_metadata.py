@@ -8,6 +8,7 @@ from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.network.keys import MACVLAN, NETWORK, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME
+from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.projects.keys import PROJECT_KEYS
 from lxdnode.node.settings.keys import SERVER_KEYS
@@ -29,6 +30,7 @@ class Entity:
 
 ENTITIES = (
     Entity("server", "Server", SERVER_KEYS),
+    Entity("cluster", "Cluster members", MEMBER_KEYS, "cluster"),
     Entity("project", "Projects", PROJECT_KEYS),
     Entity("instance", "Containers and profiles", CONTAINER_KEYS),
     *(Entity(f"device-{name}", f"Device: {name}", kind.table, "device-conf") for name, kind in DEVICE_TYPES.items()),

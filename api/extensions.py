@@ -294,6 +294,19 @@ ADDITIONAL = (
     Extension("custom_volume_backup", "full"),
     Extension("volume_snapshot_scheduling", "full"),
     Extension("compression_squashfs", "full"),
+    Extension("clustering_server_address", "full"),
+    Extension("clustering_roles", "full"),
+    Extension("clustering_architecture", "full"),
+    Extension("clustering_sizing", "full"),
+    Extension("clustering_edit_roles", "full"),
+    Extension("clustering_failure_domains", "full"),
+    Extension("clustering_join_token", "full"),
+    Extension("clustering_description", "full"),
+    Extension("clustering_config", "full"),
+    Extension("database_leader", "full"),
+    Extension("clustering_groups", "full"),
+    Extension("cluster_join_token_expiry", "full"),
+    Extension("cluster_member_state", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

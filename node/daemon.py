@@ -151,6 +151,8 @@ class _Daemon:
                 nursery.start_soon(self._start_host, parts, sessions)
                 await self._wait_for_shutdown(node)
                 self._notifier.send("STOPPING=1", "STATUS=Shutting down")
+                if node.shutdown.is_set():
+                    await voters.hand_over(node, sessions.current)
                 network.close(network.addresses)
                 await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
@@ -329,6 +331,7 @@ def _followers(parts: Services) -> tuple[RaftTask, ...]:
         partial(resync.persist_membership, node.local_state),
         parts.endpoints.warn_about_expiry,
         parts.warnings.run,
+        parts.containers.launches.run,
         parts.endpoints.rotate_shared_key,
         ReconcileLoop(parts.endpoints.reconcilers()).run,
         node.deletion_retries.run,

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.harness import lxcfs
-from tests.harness.daemons import LXD_NODE, PASSWORD, Cluster, Daemon
+from tests.harness.daemons import LXD_NODE, Cluster, Daemon
 
 DEFAULT = Path("/var/lib/lxd-node-demo")
 NETWORK = "10.94.0"
@@ -85,7 +85,8 @@ def _form(members: list[Daemon]) -> None:
         first.command("init", "--auto")
         return
     cluster = _cluster(first.directory.parent, len(members))
-    cluster.form(
+    first.bootstrap(
+        config={"core.https_address": first.address},
         storage_pools=[{"name": "default", "driver": "dir"}],
         networks=[
             {
@@ -104,6 +105,8 @@ def _form(members: list[Daemon]) -> None:
             }
         ],
     )
+    for member in members[1:]:
+        cluster.join_with_token(member)
 
 
 def _launch(members: list[Daemon]) -> None:
@@ -130,7 +133,8 @@ def _print_next_steps(members: list[Daemon], directory: Path) -> None:
         print(f'First:   export PATH="{LXD_NODE.parent}:$PATH"     for the lxc client')
     print(f"Next:    LXD_DIR={first.directory} lxc exec demo1 -- sh")
     if first.host is not None:
-        print(f"         {' '.join(first.host.enter)} lxc remote add demo {first.address}   (password: {PASSWORD})")
+        print(f"         LXD_DIR={first.directory} lxc config trust add --name me     prints a token for:")
+        print(f"         {' '.join(first.host.enter)} lxc remote add demo TOKEN")
         print(f"         LXD_DIR={members[1].directory} lxc list     the same through another member")
     print(f"Stop:    scripts/run --stop{option}")
 

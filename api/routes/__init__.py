@@ -4,6 +4,7 @@ from lxdnode.api.route import Route
 from lxdnode.api.routes import (
     certificates,
     cluster,
+    cluster_groups,
     events,
     image_aliases,
     images,
@@ -59,6 +60,7 @@ BLUEPRINTS = (
     storage_volume_snapshots.blueprint,
     storage_volumes.blueprint,
     cluster.blueprint,
+    cluster_groups.blueprint,
     warnings.blueprint,
     internal.blueprint,
     internal_moves.blueprint,

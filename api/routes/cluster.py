@@ -1,7 +1,13 @@
 """The /1.0/cluster endpoints (API extension `clustering`)."""
 
+import os
+import time
+from datetime import UTC, datetime
 from urllib.parse import quote
 
+import msgspec
+import psutil
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
@@ -16,13 +22,24 @@ from lxdnode.api.types.cluster import (
     ClusterPut,
     MemberConfig,
     MemberPost,
+    MemberPut,
+    MemberState,
+    SystemInfo,
 )
+from lxdnode.api.types.storage import Inodes, Resources, Space
+from lxdnode.drivers.storage.keys import expiry_time
+from lxdnode.node.certificates import tokens
+from lxdnode.node.certificates.records import Token
+from lxdnode.node.cluster import member_settings
 from lxdnode.node.cluster.join import JoinRequest
 from lxdnode.node.errors import Invalid
+from lxdnode.node.http.operation_websockets import new_secret
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, MemberStatus, daemon_version, member_status
-from lxdnode.node.members.records import STANDALONE, Member
-from lxdnode.node.store.tables import View
+from lxdnode.node.members.records import STANDALONE, Member, MemberSettings, settings_of
+from lxdnode.node.operations.operations import ownerless_id
+from lxdnode.node.settings.keys import JOIN_TOKEN_EXPIRY
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import check
 
 blueprint = ApiBlueprint("cluster", __name__, needs_project=False)
@@ -67,7 +84,8 @@ async def change_cluster(request: ApiRequest) -> Response:
         address=body.server_address,
         cluster_address=body.cluster_address,
         cluster_certificate=body.cluster_certificate,
-        password=body.cluster_password,
+        password=body.cluster_token or body.cluster_password,
+        is_witness=body.witness,
         member_config=config,
     )
     return operation(await cluster.join(wanted, requestor))
@@ -104,10 +122,122 @@ async def list_members(request: ApiRequest) -> Response:
     "GET", "/1.0/cluster/members/<name>", permission=Permission.CLIENT, extension="clustering", response=ClusterMember
 )
 async def show_member(request: ApiRequest) -> Response:
-    """Get a cluster member."""
+    """Get a cluster member, and the ETag of its settings."""
     view = await request.view()
-    rendered = _render(request, view, member_db.get_by_name(view, request.arguments["name"]))
-    return sync(rendered, etag=etag_of(rendered))
+    member = member_db.get_by_name(view, request.arguments["name"])
+    return sync(_render(request, view, member), etag=_etag(settings_of(view, member.number)))
+
+
+@blueprint.api_route(
+    "POST", "/1.0/cluster/members", permission=Permission.ADMIN, extension="clustering_join_token", body=MemberPost
+)
+async def issue_join_token(request: ApiRequest) -> Response:
+    """Issue the token with which one server joins under the given name. It replaces an earlier one for that name."""
+    body, node = await request.json(MemberPost), request.node
+    view, now = await request.view(), datetime.now(UTC)
+    member_db.check_clustered(view)
+    reachable = node.members.reachable()
+    members = sorted(member_db.members(view), key=lambda member: member.number not in reachable)
+    token = Token(
+        name=body.server_name,
+        secret=new_secret(),
+        addresses=[member.address for member in members],
+        fingerprint=node.server_keypair.fingerprint,
+        created_at=now.timestamp(),
+        expires_at=expiry_time(node.settings.get(JOIN_TOKEN_EXPIRY), now),
+        issuer=request.caller.author,
+        issuer_login=request.caller.login,
+    )
+    id = ownerless_id()
+    await request.transact(lambda tx: tokens.issue_for_join(tx, id, token))
+    return operation(tokens.TokenOperation(id, token, is_join=True))
+
+
+@blueprint.api_route(
+    "PUT",
+    "/1.0/cluster/members/<name>",
+    permission=Permission.ADMIN,
+    extension="clustering_edit_roles",
+    body=MemberPut,
+    idempotent=True,
+)
+async def replace_member(request: ApiRequest) -> Response:
+    """Replace a member's description, config, groups, failure domain and roles. Omitted fields become empty."""
+    body = await request.json(MemberPut)
+    complete = MemberPut(
+        body.description or "", body.config, body.groups or [], body.failure_domain or "", body.roles or []
+    )
+    return await _change_member(request, complete, merges=False)
+
+
+@blueprint.api_route(
+    "PATCH",
+    "/1.0/cluster/members/<name>",
+    permission=Permission.ADMIN,
+    extension="clustering_edit_roles",
+    body=MemberPut,
+    idempotent=True,
+)
+async def patch_member(request: ApiRequest) -> Response:
+    """Update a member's settings, merging config by key. Omitted fields are unchanged."""
+    return await _change_member(request, await request.json(MemberPut), merges=True)
+
+
+async def _change_member(request: ApiRequest, body: MemberPut, *, merges: bool) -> Response:
+    def change(tx: Tx) -> None:
+        member = member_db.get_by_name(tx, request.arguments["name"])
+        old, database_roles = settings_of(tx, member.number), request.node.members.database_roles(member)
+        request.check_etag(_etag(old))
+        new = msgspec.structs.replace(
+            old,
+            description=old.description if body.description is None else body.description,
+            config=(old.config if merges else {}) | (body.config or {}),
+            groups=old.groups if body.groups is None else tuple(body.groups),
+            failure_domain=old.failure_domain if body.failure_domain is None else body.failure_domain,
+            roles=old.roles if body.roles is None else member_settings.assigned_roles(body.roles, database_roles),
+        )
+        member_settings.replace(tx, request.services.cluster.resources, member, new)
+
+    await request.transact(change)
+    return empty()
+
+
+def _etag(settings: MemberSettings) -> str:
+    return etag_of([settings.description, settings.config, settings.groups, settings.failure_domain, settings.roles])
+
+
+@blueprint.api_route(
+    "GET",
+    "/1.0/cluster/members/<name>/state",
+    permission=Permission.ADMIN,
+    extension="cluster_member_state",
+    response=MemberState,
+)
+async def show_member_state(request: ApiRequest) -> Response:
+    """Get a member's load and memory, and the usage of the storage pools that it has mounted."""
+    member = member_db.get_by_name(await request.view(), request.arguments["name"])
+    if member.number != request.node.member:
+        return forward(request, member.number)
+    pools = {}
+    for driver in request.services.storage.mounted_drivers():
+        usage = await driver.resources()
+        pools[driver.pool] = Resources(Space(usage.total, usage.used), Inodes(usage.inodes_used, usage.inodes_total))
+    return sync(MemberState(await trio.to_thread.run_sync(_system_info), pools))
+
+
+def _system_info() -> SystemInfo:
+    memory, swap = psutil.virtual_memory(), psutil.swap_memory()
+    return SystemInfo(
+        uptime=int(time.clock_gettime(time.CLOCK_BOOTTIME)),
+        load_averages=list(os.getloadavg()),
+        total_ram=memory.total,
+        free_ram=memory.free,
+        shared_ram=memory.shared,
+        buffered_ram=memory.buffers,
+        total_swap=swap.total,
+        free_swap=swap.free,
+        processes=len(psutil.pids()),
+    )
 
 
 @blueprint.api_route(
@@ -148,12 +278,9 @@ async def remove_member(request: ApiRequest) -> Response:
     return empty()
 
 
-_ROLES = {"leader": ["database-leader", "database"], "voter": ["database"], "spare": []}
-
-
 def _render(request: ApiRequest, view: View, member: Member) -> ClusterMember:
     node = request.node
-    role = node.members.role(member)
+    settings, database_roles = settings_of(view, member.number), node.members.database_roles(member)
     version = daemon_version(member, node.log.reports())
     threshold = node.settings.number("cluster.offline_threshold")
     known = member_status(view, member, version, node.log.liveness(), threshold)
@@ -165,11 +292,16 @@ def _render(request: ApiRequest, view: View, member: Member) -> ClusterMember:
     return ClusterMember(
         server_name=member.name,
         url=f"https://{member.address or '0.0.0.0'}",
-        database=member.voter and member.name != STANDALONE,
+        database=bool(database_roles) and member.name != STANDALONE,
         status=known.status,
         message=known.message,
-        role=role,
-        roles=_ROLES[role],
+        role=node.members.role(member),
+        roles=[*database_roles, *settings.roles],
+        architecture=member.architecture,
+        description=settings.description,
+        config=settings.config if request.caller.is_admin else {},
+        groups=list(settings.groups),
+        failure_domain=settings.failure_domain,
         version=version.version,
         heartbeat_age=None if known.age == float("inf") else round(known.age, 1),
         clock_skew=None if skew is None else round(skew, 3) + 0.0,  # Avoid -0.0.

@@ -117,10 +117,10 @@ def _snapshots_and_backups(request: ApiRequest, view: View, id: str) -> dict[str
 
 @blueprint.api_route("POST", "/1.0/instances", permission=Permission.PROJECT, target=True, body=ContainersPost)
 async def create_container(request: ApiRequest) -> Response:
-    """Create a container on the member `target`, or by default on the member with the fewest containers.
+    """Create a container on the member `target`, or on the best member of the cluster or of the group `@GROUP`.
 
-    By default, a copy is created on the member that has its source, and a container with custom volumes on a member
-    that has them. With `source.refresh`, an existing container of that name is updated from the source.
+    By default, a copy is created on the member that has its source. With `source.refresh`, an existing
+    container of that name is updated from the source.
     """
     await _check_target_allowed(request)
     if request.headers.get("content-type", "") == BACKUP:
@@ -136,7 +136,13 @@ async def create_container(request: ApiRequest) -> Response:
         validation.check_name(body.name)
     view = await request.view()
     member = creation.member_for(
-        view, request.node, request.project, body, request.query.get("target", ""), request.caller.member is not None
+        view,
+        request.node,
+        request.services.containers.launches,
+        request.project,
+        body,
+        request.query.get("target", ""),
+        request.caller.member is not None,
     )
     if member != request.node.member:
         return forward(request, member)

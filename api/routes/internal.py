@@ -11,10 +11,12 @@ from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.trust import check_still_trusted, is_valid
+from lxdnode.node.certificates import tokens
+from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.join_request import JoinPayload
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import check
 
 blueprint = ApiBlueprint("internal", __name__)
@@ -97,7 +99,7 @@ async def show_status(request: ApiRequest) -> Response:
     "POST", "/internal/cluster/accept", permission=Permission.ADMIN, allow_untrusted=True, body=JoinPayload
 )
 async def accept_member(request: ApiRequest) -> Response:
-    """Accept a joining server that is trusted or knows the trust password.
+    """Accept a joining server that is trusted, has a join token or knows the trust password.
 
     Its TLS client certificate becomes its member certificate.
     """
@@ -106,17 +108,21 @@ async def accept_member(request: ApiRequest) -> Response:
     is_trusted = (
         request.caller.trusted if request.caller.member is None else request.node.trust.is_client(request.caller.peer)
     )
-    check = await request.services.configuration.authorize(joiner.password, is_trusted=is_trusted)
+    if (secret := tokens.secret_of(joiner.password)) is not None:
+        tokens.find(await request.view(), JOIN_TOKENS, secret)
+    check = await request.services.configuration.authorize(joiner.password, is_trusted=is_trusted or secret is not None)
     if not request.caller.peer.certificate:
         raise Forbidden("a joining server must present a client certificate")
     if not is_trusted and request.node.ca_certificate is not None and not is_valid(request.caller.peer):
         raise Forbidden("a joining server needs a valid certificate issued by the CA: see lxd-node certificate")
 
-    def check_both(view: View) -> None:
-        check_still_trusted(request.caller, view)
-        check(view)
+    def authorize(tx: Tx) -> None:
+        check_still_trusted(request.caller, tx)
+        check(tx)
+        if secret is not None:
+            tokens.claim(tx, secret, joiner.name, request.caller.peer.fingerprint)
 
-    return sync(await request.services.cluster.accept(joiner, request.caller.peer.certificate, check_both))
+    return sync(await request.services.cluster.accept(joiner, request.caller.peer.certificate, authorize))
 
 
 @blueprint.api_route("GET", "/internal/cluster/digest", permission=Permission.ADMIN)

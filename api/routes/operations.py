@@ -5,6 +5,7 @@ import re
 import time
 from typing import Any
 
+import msgspec
 import trio
 from quart.wrappers import Response
 
@@ -40,8 +41,8 @@ async def list_operations(request: ApiRequest) -> Response:
         rendered += await request.services.feeds.operations()
         if request.caller.is_admin:
             rendered += [
-                TokenOperation(id, token).render() | {"project": DEFAULT_PROJECT, "author": token.issuer}
-                for id, token in tokens.list_valid(await request.view()).items()
+                issued.render() | {"project": DEFAULT_PROJECT, "author": issued.token.issuer}
+                for issued in tokens.list_valid(await request.view()).values()
             ]
         listed = [(item.pop("project"), item.pop("author"), item) for item in rendered]
         rendered = [
@@ -59,7 +60,7 @@ async def list_operations(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/operations/<id>", permission=Permission.CLIENT, needs_project=False)
 async def show_operation(request: ApiRequest) -> Response:
     """Get an operation. A finished operation remains available until its result is evicted."""
-    if token := await _trust_token(request):
+    if token := await _find_token(request):
         return sync(token.render())
     return _foreign_operation_response(request) or sync(_render(request, _find(request)))
 
@@ -69,7 +70,7 @@ async def show_operation(request: ApiRequest) -> Response:
 )
 async def cancel_operation(request: ApiRequest) -> Response:
     """Cancel a running operation, or revoke a token."""
-    if token := await _trust_token(request):
+    if token := await _find_token(request):
         await request.transact(lambda tx: tokens.revoke(tx, token.id))
         return empty()
     if elsewhere := _foreign_operation_response(request):
@@ -106,7 +107,7 @@ def _has_secret(request: ApiRequest) -> bool:
 )
 async def wait_for_operation(request: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
-    if token := await _trust_token(request):
+    if token := await _find_token(request):
         return sync((await _wait_for_token(request, token)).render())
     if elsewhere := _foreign_operation_response(request):
         return elsewhere
@@ -157,21 +158,20 @@ def _render(request: ApiRequest, operation: Operation) -> dict[str, Any]:
     return redact_operation(operation.render(), operation.author, request.caller)
 
 
-async def _trust_token(request: ApiRequest) -> TokenOperation | None:
-    """Return the trust token whose ID is in the request's path, or None. Only administrators see tokens."""
+async def _find_token(request: ApiRequest) -> TokenOperation | None:
+    """Return the token whose ID is in the request's path, or None. Only administrators see tokens."""
     id = request.arguments["id"]
-    token = None if parse_id(id) or not request.caller.is_admin else tokens.list_valid(await request.view()).get(id)
-    return TokenOperation(id, token) if token else None
+    return None if parse_id(id) or not request.caller.is_admin else tokens.list_valid(await request.view()).get(id)
 
 
 async def _wait_for_token(request: ApiRequest, operation: TokenOperation) -> TokenOperation:
-    """Wait until a trust token is used, revoked or expired, which LXD reports as cancelled, or until the timeout."""
+    """Wait until a token is used, revoked or expired, which LXD reports as cancelled, or until the timeout."""
     node, expires_at = request.node, operation.token.expires_at
     timeout = _timeout(request.query.get("timeout", ""))
     with trio.move_on_after(math.inf if timeout is None else timeout):
         with trio.move_on_after(max(expires_at - time.time(), 0) if expires_at else math.inf):
             await node.log.wait_until(lambda: operation.id not in tokens.list_valid(node.store.view()))
-        return TokenOperation(operation.id, operation.token, CANCELLED)
+        return msgspec.structs.replace(operation, status=CANCELLED)
     return operation
 
 

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from lxdnode.api.types.storage import Resources
+
 
 class MemberConfig(msgspec.Struct):
     """A member-specific configuration key and its value. `entity` is storage-pool or network."""
@@ -14,7 +16,11 @@ class MemberConfig(msgspec.Struct):
 
 
 class ClusterPut(msgspec.Struct):
-    """Request to bootstrap a cluster (no `cluster_address`), join one, or disable clustering (`enabled` false)."""
+    """Request to bootstrap a cluster (no `cluster_address`), join one, or disable clustering (`enabled` false).
+
+    A join token is accepted as `cluster_token` or `cluster_password`. lxd-node adds `witness`, which joins with that
+    role.
+    """
 
     server_name: str = ""
     enabled: bool = False
@@ -23,6 +29,8 @@ class ClusterPut(msgspec.Struct):
     cluster_certificate: str = ""
     server_address: str = ""
     cluster_password: str = ""
+    cluster_token: str = ""
+    witness: bool = False
 
 
 class ClusterCertificatePut(msgspec.Struct):
@@ -41,13 +49,23 @@ class Cluster(msgspec.Struct):
 
 
 class MemberPost(msgspec.Struct):
-    """Request to rename a cluster member."""
+    """Request to rename a cluster member, or for the join token of a new one."""
 
     server_name: str = ""
 
 
+class MemberPut(msgspec.Struct):
+    """Request to change the settings of a cluster member."""
+
+    description: str | None = None
+    config: dict[str, str] | None = None
+    groups: list[str] | None = None
+    failure_domain: str | None = None
+    roles: list[str] | None = None
+
+
 class ClusterMember(msgspec.Struct):
-    """A cluster member. `database` (LXD 3) and `roles` (LXD 5) show whether it is a Raft voter.
+    """A cluster member. `database` shows whether it is a Raft voter or a stand-by, and `roles` which of them.
 
     lxd-node adds `role` (leader, voter or spare), `version` (its lxd-node release), `heartbeat_age` (seconds since the
     leader heard from it, or null if never) and `clock_skew` (seconds its clock is ahead of the leader's, or null if
@@ -61,6 +79,59 @@ class ClusterMember(msgspec.Struct):
     message: str
     role: str
     roles: list[str]
+    architecture: str
+    description: str
+    config: dict[str, str]
+    groups: list[str]
+    failure_domain: str
     version: str
     heartbeat_age: float | None
     clock_skew: float | None
+
+
+class SystemInfo(msgspec.Struct):
+    """The load of a member's host. `uptime` is in seconds, and memory in bytes."""
+
+    uptime: int
+    load_averages: list[float]
+    total_ram: int
+    free_ram: int
+    shared_ram: int
+    buffered_ram: int
+    total_swap: int
+    free_swap: int
+    processes: int
+
+
+class MemberState(msgspec.Struct):
+    """The load of a cluster member, and the usage of its storage pools by name."""
+
+    sysinfo: SystemInfo
+    storage_pools: dict[str, Resources]
+
+
+class ClusterGroupPut(msgspec.Struct):
+    """Request to change a cluster group."""
+
+    description: str | None = None
+    members: list[str] | None = None
+
+
+class ClusterGroupsPost(ClusterGroupPut):
+    """Request to create a cluster group."""
+
+    name: str = ""
+
+
+class ClusterGroupPost(msgspec.Struct):
+    """Request to rename a cluster group."""
+
+    name: str = ""
+
+
+class ClusterGroup(msgspec.Struct):
+    """A cluster group, with the names of its members."""
+
+    name: str
+    description: str
+    members: list[str]

@@ -26,10 +26,10 @@ TABLES = {"client": CERTIFICATES, "metrics": METRICS_CERTIFICATES}
 
 
 class Token(Record, frozen=True):
-    """A single-use trust token, stored at `(certificate_tokens, "", OPERATION_ID)`.
+    """A single-use trust token or join token, stored at `(TABLE, "", OPERATION_ID)`.
 
     Attributes:
-        name: Name that the client's certificate gets.
+        name: Name that the client's certificate or the new member gets.
         addresses: host:port addresses at which the client tries to reach the cluster.
         fingerprint: Fingerprint of the certificate that the client must be shown there.
         expires_at: Unix time of the expiry, or 0 for never.
@@ -37,6 +37,7 @@ class Token(Record, frozen=True):
         issuer_login: `Caller.login` of that client.
         restricted: The client's certificate gets access only to `projects`.
         projects: The IDs of projects by the names that they had when the token was issued.
+        claimed_by: Key fingerprint of the server that has begun to join with the token, and alone may try again.
     """
 
     name: str
@@ -49,6 +50,9 @@ class Token(Record, frozen=True):
     issuer_login: int
     restricted: bool = False
     projects: dict[str, str] = {}
+    claimed_by: str = ""
 
 
 TOKENS = Table("certificate_tokens", Token)
+JOIN_TOKENS = Table("join_tokens", Token)
+TOKEN_TABLES = (TOKENS, JOIN_TOKENS)

@@ -1,8 +1,8 @@
-"""Trust tokens, each of which lets one client add its certificate to the trust store.
+"""Trust tokens and join tokens, which let one client add its certificate, or one server join the cluster.
 
 LXD keeps a token in the memory of the member that issued it, as an operation. Here it is a database record that the API
 presents as an operation, so it works on every member and survives restarts. It is deleted in the transaction that adds
-the certificate, so it cannot be used twice.
+the certificate or completes the join, so it cannot be used twice.
 """
 
 import base64
@@ -13,16 +13,19 @@ from typing import Any
 import msgspec
 
 from lxdnode.node.auth.trust import is_revoked
-from lxdnode.node.certificates.records import TOKENS, Token
-from lxdnode.node.errors import Forbidden, NotFound
+from lxdnode.node.certificates.records import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
+from lxdnode.node.errors import AlreadyExists, Forbidden, NotFound
+from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import RUNNING, STATUSES
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.tables import Table, Tx, View
 from lxdnode.node.timeutil import to_datetime
 
 
 class _EncodedToken(msgspec.Struct):
-    """The part of a token, as `lxc config trust add` prints it, that identifies it to the server."""
+    """The part of a token, as `lxc` prints it, that identifies it to the server."""
 
     secret: str
 
@@ -35,9 +38,14 @@ def secret_of(text: str) -> str | None:
         return None
 
 
-def list_valid(view: View) -> dict[str, Token]:
+def list_valid(view: View) -> dict[str, "TokenOperation"]:
     """Return the tokens that can still be used, by ID: those that have not expired and whose issuer has full access."""
-    return {id: token for id, token in view.all(TOKENS) if not _is_expired(token) and not _is_orphaned(view, token)}
+    return {
+        id: TokenOperation(id, token, is_join=table is JOIN_TOKENS)
+        for table in TOKEN_TABLES
+        for id, token in view.all(table)
+        if not _is_expired(token) and not _is_orphaned(view, token)
+    }
 
 
 def _is_expired(token: Token) -> bool:
@@ -48,39 +56,78 @@ def _is_orphaned(view: View, token: Token) -> bool:
     return is_revoked(view, token.issuer, token.issuer_login)
 
 
-def issue(tx: Tx, id: str, token: Token) -> None:
+def issue(tx: Tx, id: str, token: Token, table: Table[Token] = TOKENS) -> None:
     """Store a new token, and delete those that can no longer be used."""
-    for invalid in dict(tx.all(TOKENS)).keys() - list_valid(tx).keys():
-        tx.delete(TOKENS, invalid)
-    tx.put(TOKENS, id, token)
+    for invalid in dict(tx.all(table)).keys() - list_valid(tx).keys():
+        tx.delete(table, invalid)
+    tx.put(table, id, token)
+
+
+def issue_for_join(tx: Tx, id: str, token: Token) -> None:
+    """Store a new join token in place of any other for the same member name.
+
+    Raises:
+        NodeError: The name is invalid or in use, or some members run an older release.
+    """
+    member_db.check_name(token.name)
+    if any(member.name == token.name for member in member_db.members(tx)):
+        raise AlreadyExists(f'The cluster already has a member named "{token.name}"')
+    require_schema_version(tx, 4, "Join tokens")
+    for other_id, other in list(tx.all(JOIN_TOKENS)):
+        if other.name == token.name:
+            tx.delete(JOIN_TOKENS, other_id)
+    issue(tx, id, token, JOIN_TOKENS)
+    tx.event("cluster-token-created", lifecycle_events.url("cluster", "members"))
 
 
 def revoke_issued_by(tx: Tx, issuer: str) -> None:
     """Delete the tokens of an issuer, so that they stay invalid even if it is trusted again later."""
-    for id, token in list(tx.all(TOKENS)):
-        if token.issuer == issuer:
-            tx.delete(TOKENS, id)
+    for table in TOKEN_TABLES:
+        for id, token in list(tx.all(table)):
+            if token.issuer == issuer:
+                tx.delete(table, id)
 
 
 def revoke(tx: Tx, id: str) -> None:
     """Delete a token, or raise NotFound if it has just been used or revoked."""
-    if tx.get(TOKENS, id) is None:
+    table = next((table for table in TOKEN_TABLES if tx.get(table, id)), None)
+    if table is None:
         raise NotFound(f"Operation '{id}' not found")
-    tx.delete(TOKENS, id)
+    tx.delete(table, id)
 
 
 def redeem(tx: Tx, secret: str) -> Token:
-    """Delete and return the token that has this secret.
+    """Delete and return the trust token that has this secret.
 
     Raises:
         Forbidden: There is no such valid token.
     """
-    for id, token in list(tx.all(TOKENS)):
-        if secrets.compare_digest(token.secret.encode(), secret.encode()) and not _is_orphaned(tx, token):
+    id, token = find(tx, TOKENS, secret)
+    tx.delete(TOKENS, id)
+    return token
+
+
+def claim(tx: Tx, secret: str, name: str, fingerprint: str) -> None:
+    """Bind a join token to the key of a joining server, which can use it again if the join fails.
+
+    Raises:
+        Forbidden: There is no such valid token for this name and key.
+    """
+    id, token = find(tx, JOIN_TOKENS, secret)
+    if token.claimed_by not in ("", fingerprint):
+        raise Forbidden("not authorized: the token was already used by another server")
+    if token.name != name:
+        raise Forbidden(f'not authorized: the token is for the member name "{token.name}", not "{name}"')
+    tx.put(JOIN_TOKENS, id, msgspec.structs.replace(token, claimed_by=fingerprint))
+
+
+def find(view: View, table: Table[Token], secret: str) -> tuple[str, Token]:
+    """Return the ID and record of the valid token that has this secret, or raise Forbidden."""
+    for id, token in view.all(table):
+        if secrets.compare_digest(token.secret.encode(), secret.encode()) and not _is_orphaned(view, token):
             if _is_expired(token):
                 raise Forbidden("Token has expired: ask an administrator for a new one")
-            tx.delete(TOKENS, id)
-            return token
+            return id, token
     raise Forbidden("not authorized: the token is unknown, has expired, or was already used or revoked")
 
 
@@ -90,6 +137,7 @@ class TokenOperation(msgspec.Struct, frozen=True):
     id: str
     token: Token
     status: int = RUNNING
+    is_join: bool = False
 
     def render(self) -> dict[str, Any]:
         """Return the operation as an LXD API object."""
@@ -97,21 +145,24 @@ class TokenOperation(msgspec.Struct, frozen=True):
         metadata: dict[str, Any] = {
             "addresses": token.addresses,
             "fingerprint": token.fingerprint,
-            "request": {
+            "secret": token.secret,
+        }
+        if self.is_join:
+            metadata["serverName"] = token.name
+        else:
+            metadata["request"] = {
                 "name": token.name,
                 "type": "client",
                 "token": True,
                 "restricted": token.restricted,
                 "projects": sorted(token.projects),
-            },
-            "secret": token.secret,
-        }
-        if token.expires_at:
+            }
+        if token.expires_at or self.is_join:  # `lxc` requires it in a join token.
             metadata["expiresAt"] = to_datetime(token.expires_at)
         return {
             "id": self.id,
             "class": "token",
-            "description": "Certificate add token",
+            "description": "Cluster join token" if self.is_join else "Certificate add token",
             "created_at": to_datetime(token.created_at),
             "updated_at": to_datetime(token.created_at),
             "status": STATUSES[self.status],

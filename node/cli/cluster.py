@@ -1,7 +1,7 @@
 """The `lxd-node cluster` commands: list members, show status, join, remove and leave."""
 
+import re
 import socket
-import ssl
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import quote
@@ -10,6 +10,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.join import confirm_certificate, fetch_certificate, own_address, with_token
 from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show, show_dropped
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.settings.keys import with_port
@@ -116,35 +117,71 @@ def leader(directory: str | None) -> None:
 
 @cluster.command()
 @directory_option
-@click.argument("address")
-@click.option("--name", help="Name of this member (default: the host name).")
-@click.option("--address", "own", metavar="HOST[:PORT]", help="Address of this server, if none is configured yet.")
-@click.option("--password", prompt=True, hide_input=True, help="Trust password of the cluster.")
-@click.option(
-    "--fingerprint", help="Expected fingerprint of the cluster's certificate (default: prompt for confirmation)."
-)
+@click.argument("token")
+@click.option("--address", "own", metavar="HOST[:PORT]", help="Address of this server (default: detected).")
+@click.option("--witness", is_flag=True, help="Only vote: run no containers, and create no pools or networks.")
+@click.option("--pool", "pools", multiple=True, metavar="NAME:KEY=VALUE", help="This member's key of a storage pool.")
+@click.option("--network", "networks", multiple=True, metavar="NAME:KEY=VALUE", help="This member's key of a network.")
+@click.option("--name", help="Without a token: name of this member (default: the host name).")
+@click.option("--password", help="Without a token: trust password of the cluster (default: prompt).")
+@click.option("--fingerprint", help="Without a token: fingerprint of the cluster's certificate (default: prompt).")
 def join(
-    directory: str | None, address: str, name: str | None, own: str | None, password: str, fingerprint: str | None
+    directory: str | None,
+    token: str,
+    witness: bool,
+    pools: tuple[str, ...],
+    networks: tuple[str, ...],
+    **given: str | None,
 ) -> None:
-    """Join the cluster of the member at ADDRESS (host[:port]). Does nothing if this server is already in it."""
-    target = with_port(address)
-    certificate = fetch_certificate(target)
-    confirm_certificate(certificate, fingerprint)
-    if _is_in_cluster(directory, certificate):
-        click.echo(f"this server is already a member of the cluster at {target}")
+    """Join a cluster with the TOKEN that `lxc cluster add NAME` has printed on one of its members.
+
+    With `-`, the token is read from standard input. In place of a token, give a member's address (host[:port]) to join
+    with the trust password. Does nothing if this server is already in that cluster.
+    """
+    client, token = Client(state_directory(directory)), input() if token == "-" else token
+    # An empty list would require this server to have the cluster's pools and networks already.
+    member_config = [{"entity": "storage-pool", "name": "", "key": "source", "value": ""}]
+    member_config += [*_member_config("storage-pool", pools), *_member_config("network", networks)]
+    body: dict[str, Any] = {
+        "server_name": given["name"],
+        "server_address": with_port(given["own"] or ""),
+        "member_config": member_config,
+        "witness": witness,
+    }
+    if token.startswith("eyJ"):  # The base64 encoding of a JSON object.
+        body = with_token(client, token, body)
+    else:
+        body = _with_password(client, with_port(token), body, given["password"], given["fingerprint"])
+    if _is_in_cluster(directory, body["cluster_certificate"]):
+        click.echo(f"this server is already a member of the cluster at {body['cluster_address']}")
         return
-    body = {
+    with progress("joining"):
+        client.request("PUT", "/1.0/cluster", body)
+    click.echo(f"{body['server_name']} is now a member of the cluster at {body['cluster_address']}")
+
+
+def _member_config(entity: str, options: tuple[str, ...]) -> Iterator[dict[str, str]]:
+    for option in options:
+        if (match := re.fullmatch(r"(?P<name>[^:=]+):(?P<key>[^=]+)=(?P<value>.*)", option)) is None:
+            raise click.UsageError(f'"{option}" is not of the form NAME:KEY=VALUE')
+        yield {"entity": entity, **match.groupdict()}
+
+
+def _with_password(
+    client: Client, address: str, body: dict[str, Any], password: str | None, fingerprint: str | None
+) -> dict[str, Any]:
+    if password is None:
+        password = click.prompt("Password", hide_input=True)
+    certificate = fetch_certificate(address)
+    confirm_certificate(certificate, fingerprint)
+    return body | {
         "enabled": True,
-        "server_name": name or socket.gethostname(),
-        "server_address": with_port(own) if own else "",
-        "cluster_address": target,
+        "server_name": body["server_name"] or socket.gethostname(),
+        "server_address": body["server_address"] or own_address(client, address),
+        "cluster_address": address,
         "cluster_certificate": certificate,
         "cluster_password": password,
-        "member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": ""}],
     }
-    with progress("joining"):
-        Client(state_directory(directory)).request("PUT", "/1.0/cluster", body)
-    click.echo(f"{body['server_name']} is now a member of the cluster at {target}")
 
 
 @cluster.command()
@@ -193,24 +230,6 @@ def _is_in_cluster(directory: str | None, certificate: str) -> bool:
         return False
     own = (state / "cluster.crt").read_text()
     return fingerprint_of_pem(own) == fingerprint_of_pem(certificate)
-
-
-def fetch_certificate(address: str) -> str:
-    """Return the PEM certificate presented by the server at host:port."""
-    host, _colon, port = address.rpartition(":")
-    try:
-        return ssl.get_server_certificate((host.strip("[]"), int(port)), timeout=10)
-    except (OSError, ValueError) as error:
-        raise ApiError(f"cannot connect to {address}: {error}") from error
-
-
-def confirm_certificate(certificate: str, expected: str | None) -> None:
-    """Verify a certificate against the expected fingerprint, or prompt the user if none is given."""
-    presented = fingerprint_of_pem(certificate)
-    if expected is None:
-        click.confirm(f"Is {presented} the fingerprint of the cluster's certificate?", abort=True)
-    elif expected.lower().replace(":", "") != presented:
-        raise ApiError(f"the server presented certificate {presented}, expected {expected}: is this the right address?")
 
 
 def _members(client: Client) -> list[dict[str, Any]]:

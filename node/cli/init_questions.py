@@ -12,8 +12,8 @@ import click
 import yaml
 
 from lxdnode.node.cli import installed_lxd
-from lxdnode.node.cli.client import Client
-from lxdnode.node.cli.cluster import confirm_certificate, fetch_certificate
+from lxdnode.node.cli.client import ApiError, Client
+from lxdnode.node.cli.join import confirm_certificate, decode_token, fetch_certificate
 from lxdnode.node.cli.preseed import Preseed
 from lxdnode.node.settings.keys import with_port
 
@@ -38,7 +38,7 @@ def ask(client: Client) -> Preseed:
     is_member = client.request("GET", "/1.0/cluster")["enabled"]
     if not is_member and click.confirm("Would you like to use clustering?", default=False):
         preseed["cluster"] = _ask_cluster(config)
-    if "cluster_address" not in preseed.get("cluster", {}):  # A joining server gets everything else from its cluster.
+    if "server_address" not in preseed.get("cluster", {}):  # A joining server gets everything else from its cluster.
         devices = _ask_storage(client, preseed)
         config |= _ask_maas()
         devices |= _ask_network(client, preseed)
@@ -59,30 +59,44 @@ def _ask_cluster(config: _Config) -> dict[str, Any]:
         default=_outgoing_address(),
         value_proc=_member_address,
     )
-    is_joining = click.confirm("Are you joining an existing cluster?", default=False)
-    name = click.prompt("What name should identify this server in the cluster?", default=socket.gethostname())
-    section = {"enabled": True, "server_name": name}
-    if is_joining:
-        return section | {"server_address": address} | _ask_join()
+    if click.confirm("Are you joining an existing cluster?", default=False):
+        return {"enabled": True, "server_address": address} | _ask_join()
+    name = _ask_member_name()
     config["core.https_address"] = address
-    if click.confirm("Set up password authentication, which new members need in order to join?", default=True):
+    if click.confirm("Set up password authentication? New members can join with a token instead", default=False):
         config["core.trust_password"] = click.prompt("Trust password", hide_input=True, confirmation_prompt=True)
-    return section
+    return {"enabled": True, "server_name": name}
+
+
+def _ask_member_name() -> str:
+    return str(click.prompt("What name should identify this server in the cluster?", default=socket.gethostname()))
 
 
 def _ask_join() -> dict[str, Any]:
+    section: dict[str, Any]
+    if click.confirm('Do you have a join token from "lxc cluster add"?', default=True):
+        section = {"cluster_token": click.prompt("Join token", value_proc=_join_token)}
+    else:
+        section = {"server_name": _ask_member_name()} | _ask_password()
+    click.confirm("All existing data is lost when joining a cluster, continue?", default=False, abort=True)
+    source = _ask_optional("Source of the storage pools on this member (empty for a new directory or loop file)")
+    return section | {"member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": source}]}
+
+
+def _join_token(text: str) -> str:
+    try:
+        decode_token(text.strip())
+    except ApiError as error:
+        raise click.BadParameter(str(error)) from None
+    return text.strip()
+
+
+def _ask_password() -> _Config:
     target = with_port(click.prompt("IP address or DNS name of an existing cluster member (may include a port)"))
     certificate = fetch_certificate(target)
     confirm_certificate(certificate, None)
     password = click.prompt("Cluster trust password", hide_input=True)
-    click.confirm("All existing data is lost when joining a cluster, continue?", default=False, abort=True)
-    source = _ask_optional("Source of the storage pools on this member (empty for a new directory or loop file)")
-    return {
-        "cluster_address": target,
-        "cluster_certificate": certificate,
-        "cluster_password": password,
-        "member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": source}],
-    }
+    return {"cluster_address": target, "cluster_certificate": certificate, "cluster_password": password}
 
 
 def _outgoing_address() -> str | None:

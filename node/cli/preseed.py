@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.client import ApiError, Client
+from lxdnode.node.cli.join import with_token
 from lxdnode.node.projects.records import with_project
 
 Preseed = dict[str, Any]
@@ -21,7 +22,7 @@ _ENTRY_FIELDS = {
 }
 """The fields of each list section's entries. Read-only ones are ignored, so that the output of `lxc ... show` works."""
 _CLUSTER_FIELDS = {
-    *("enabled", "server_name", "server_address", "member_config"),
+    *("enabled", "server_name", "server_address", "member_config", "witness"),
     *("cluster_address", "cluster_certificate", "cluster_certificate_path", "cluster_password", "cluster_token"),
 }
 _MEMBER_CONFIG_FIELDS = {"entity", "name", "key", "value", "description"}
@@ -114,8 +115,6 @@ def _entry_problems(section: str, item: object) -> Iterator[str]:
 
 def _cluster_problems(section: dict[str, Any]) -> Iterator[str]:
     yield from _unknown_fields('section "cluster"', section, _CLUSTER_FIELDS)
-    if section.get("cluster_token"):
-        yield '"cluster_token" is not supported: join with cluster_address, cluster_certificate and cluster_password'
     member_config = section.get("member_config") or []
     if not isinstance(member_config, list) or not all(isinstance(item, dict) for item in member_config):
         yield '"member_config" must be a list of maps'
@@ -176,6 +175,8 @@ def _apply_cluster(client: Client, section: dict[str, Any]) -> None:
             section = section | {"cluster_certificate": Path(path).read_text(errors="replace")}
         except OSError as error:
             raise ApiError(f"Cannot read cluster_certificate_path: {error}") from error
+    if token := section.get("cluster_token"):
+        section = with_token(client, str(token), section)
     try:
         client.request("PUT", "/1.0/cluster", section)
     except ApiError as error:

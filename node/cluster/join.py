@@ -19,9 +19,10 @@ from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import request
-from lxdnode.node.members.db import find_member, set_phase
+from lxdnode.node.members.db import find_member, finish_join
 from lxdnode.node.members.join_request import JoinPayload, JoinResource
 from lxdnode.node.members.peers import RevocableStream, dial, dial_raft
+from lxdnode.node.members.records import is_witness
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address, change
 from lxdnode.node.state import Node
@@ -51,6 +52,7 @@ class JoinRequest:
     cluster_certificate: str
     password: str
     member_config: tuple[tuple[str, str, str, str], ...]
+    is_witness: bool = False
 
 
 class Join:
@@ -94,6 +96,8 @@ class Join:
                 accepted.cluster, accepted.epoch, accepted.number, self._dial
             )
             await self._catch_up(self._session.log)
+            if self._join_request.is_witness and not is_witness(View(self._session.log.state), accepted.number):
+                raise NodeError("Cannot join as a witness: upgrade all cluster members first")
             self._resources.check_empty(
                 node.store.view(), node.member
             )  # Something may have been created in the meantime.
@@ -117,6 +121,7 @@ class Join:
         wanted = self._join_request
         joiner = JoinPayload(
             proves=True,
+            witness=wanted.is_witness,
             has_authority=self._node.ca_certificate is not None,
             name=wanted.name,
             address=self._address,
@@ -181,7 +186,7 @@ class Join:
         await self._resources.create_all_on_host()
 
         def joined(tx: Tx) -> None:
-            set_phase(tx, accepted.number, "member")
+            finish_join(tx, accepted.number)
             # An older cluster ignores the addresses in the join request.
             change(tx, accepted.number, self._addresses, "", replace=False)
 

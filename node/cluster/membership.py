@@ -9,6 +9,7 @@ import structlog
 import trio
 
 from lxdnode.node.auth.identity import Peer
+from lxdnode.node.certificates import tokens
 from lxdnode.node.cluster.accept_join import (
     JoinResponse,
     check_authority,
@@ -26,7 +27,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.join_request import JoinPayload
 from lxdnode.node.members.peers import RevocableStream
-from lxdnode.node.members.records import Member
+from lxdnode.node.members.records import WITNESS, Member, MemberSettings
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.tls_endpoints import Endpoints
@@ -59,7 +60,7 @@ class Membership:
         self._sessions = sessions
         self._configuration = configuration
         self._endpoints = endpoints
-        self._resources = resources
+        self.resources = resources
         self.removals = MemberRemovals(node, resources)
         self._join: Join | None = None
 
@@ -67,9 +68,9 @@ class Membership:
 
     def member_keys(self, view: View) -> Iterator[tuple[str, str, str]]:
         """Yield (entity, name, key) for each member-specific key in the `member_config` of a joining server."""
-        for name, key in self._resources.storage.member_keys(view):
+        for name, key in self.resources.storage.member_keys(view):
             yield "storage-pool", name, key
-        for name, key in self._resources.networks.member_keys(view):
+        for name, key in self.resources.networks.member_keys(view):
             yield "network", name, key
 
     # Bootstrap
@@ -105,7 +106,7 @@ class Membership:
 
     # Joining: the cluster's side
 
-    async def accept(self, joiner: JoinPayload, certificate: bytes, check: Callable[[View], None]) -> JoinResponse:
+    async def accept(self, joiner: JoinPayload, certificate: bytes, check: Callable[[Tx], None]) -> JoinResponse:
         """Accept a joining server, adding its member record and its pool and network state in one transaction.
 
         Args:
@@ -135,11 +136,14 @@ class Membership:
             for earlier in member_db.unfinished_joins(tx, wanted.fingerprint):
                 self.removals.discard_join(tx, earlier)
             accepted = member_db.accept(tx, wanted)
-            self._check_resources(tx, joiner)
             addresses = {key: value for key, value in joiner.addresses.items() if key in ADDRESS_KEYS}
             change(tx, accepted.number, addresses, "", replace=False)
-            self._resources.storage.add_member(tx, accepted.number, joiner)
-            self._resources.networks.add_member(tx, accepted.number, joiner)
+            if joiner.witness:
+                member_db.put_settings(tx, accepted, MemberSettings(roles=(WITNESS,)))
+            else:
+                self._check_resources(tx, joiner)
+                self.resources.storage.add_member(tx, accepted.number, joiner)
+                self.resources.networks.add_member(tx, accepted.number, joiner)
             pair = member_db.cluster_keypair(tx) or keypair.load(node.directory, "cluster")
             assert pair is not None, "a cluster has a key pair"
             identity = node.log.identity
@@ -155,12 +159,13 @@ class Membership:
         return await node.store.transact(rule, requestor=f"certificate:{fingerprint_of(certificate)}", request="join")
 
     def _check_resources(self, tx: Tx, joiner: JoinPayload) -> None:
-        if joiner.member_config:
+        is_blank = not joiner.pools and not joiner.networks
+        if joiner.member_config or (is_blank and tokens.secret_of(joiner.password) is not None):
             return
         pools = {resource.name: (resource.driver, resource.config) for resource in joiner.pools}
         networks = {resource.name: ("", resource.config) for resource in joiner.networks}
-        check_resources_match("storage pool", self._resources.storage.definitions(tx), pools)
-        check_resources_match("network", self._resources.networks.definitions(tx), networks)
+        check_resources_match("storage pool", self.resources.storage.definitions(tx), pools)
+        check_resources_match("network", self.resources.networks.definitions(tx), networks)
 
     # Resynchronizing a member that lost its database
 
@@ -199,7 +204,7 @@ class Membership:
         if not wanted.cluster_certificate:
             raise Invalid("No target cluster node certificate provided: set cluster_certificate, or use a join token")
         addresses = await self._own_addresses(wanted.address, requestor)
-        join = Join(node, self._sessions, self._endpoints, self._resources, wanted, addresses)
+        join = Join(node, self._sessions, self._endpoints, self.resources, wanted, addresses)
 
         async def run(_operation: Operation) -> None:
             if self._join is not None:

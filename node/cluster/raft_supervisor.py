@@ -37,6 +37,7 @@ class RaftSession:
         self._scope = trio.CancelScope()
         self._inner: trio.Nursery | None = None
         self._tasks_started = False
+        self._is_stopping = False
         self._ended = trio.Event()
 
     async def start(self) -> None:
@@ -58,7 +59,12 @@ class RaftSession:
     async def _refresh_report(self) -> None:
         while True:
             await trio.sleep(_REPORT_INTERVAL)
-            self.log.report(local_report())
+            self.log.report(local_report(self._is_stopping))
+
+    def announce_shutdown(self) -> None:
+        """Tell the other members that this one is shutting down, so that the leader replaces it as a voter."""
+        self._is_stopping = True
+        self.log.report(local_report(stopping=True))
 
     def start_tasks(self, tasks: Sequence[RaftTask]) -> None:
         """Start the tasks that depend on this Raft node, at most once.

@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
-from lxdnode.node.certificates.records import TOKENS
+from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
@@ -293,8 +293,9 @@ class Recovery:
             member_db.set_cluster_keypair(
                 tx, node.server_keypair
             )  # A server that has since been removed still has the old key.
-        for id, _token in list(tx.all(TOKENS)):  # They may have been used or revoked since the backup.
-            tx.delete(TOKENS, id)
+        for table in TOKEN_TABLES:  # The tokens may have been used or revoked since the backup.
+            for id, _token in list(tx.all(table)):
+                tx.delete(table, id)
         if member_db.find_member(present, node.member):
             _keep_common_trust(tx, present)
 

@@ -6,12 +6,14 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.node.cluster.raft_supervisor import RaftSession
 from lxdnode.node.cluster.remove_member import MemberRemovals
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import find_member
-from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.members.members import voter_traits
+from lxdnode.node.members.records import MEMBERS, Member, is_witness
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.consensus import membership
 from lxdnode.raft.errors import RaftError
 from lxdnode.raft.node import RaftNode
@@ -30,22 +32,59 @@ PROBE_TIMEOUT = 5.0
 """Seconds within which the required voters must persist a probe entry before a voter change."""
 JOIN_TIMEOUT = 60.0
 """Seconds without contact after which a joining server is discarded."""
+WITNESS_LEADS_FOR = 10.0
+"""Seconds for which all voters must be healthy before a witness passes the leadership on."""
+HAND_OVER_TIMEOUT = 5.0
+"""Seconds for which a shutdown waits for the member's replacement as a voter."""
 AUTHOR, REQUEST = "leader", "voters"
 
 
 async def run(node: Node, removals: MemberRemovals, raft: RaftNode) -> None:
     """Adjust the set of voters while this member is the leader, until cancelled."""
     async with raft.watch(MEMBERS.name) as changes:
+        needed_at = trio.current_time()
         while True:
-            await raft.wait_until_leader()
+            if not raft.is_leader:
+                await raft.wait_until_leader()
+                needed_at = trio.current_time()
             with trio.move_on_after(POLL_INTERVAL):
                 await anext(changes)
             try:
                 await _step(node, raft)
                 await _expire_stalled_joins(node, removals, raft)
+                if not _is_dispensable_witness(node, raft):
+                    needed_at = trio.current_time()
+                elif trio.current_time() - needed_at > WITNESS_LEADS_FOR:
+                    await raft.transfer_leadership()
+                    needed_at = trio.current_time()
             except (NodeError, RaftError) as error:
                 # Leadership or quorum was lost. The next leader continues.
                 logger.info("failed to change voters", error=str(error))
+
+
+def _is_dispensable_witness(node: Node, raft: RaftNode) -> bool:
+    """Return whether this member is a witness, which may be slow, and another voter could lead a healthy cluster."""
+    view = node.store.view()
+    if not is_witness(view, node.member):
+        return False
+    voters = set(raft.status().members.voters)
+    healthy = _online_members(raft) - raft.stuck_members() - node.members.stopping()
+    return voters <= healthy and not all(is_witness(view, number) for number in voters)
+
+
+async def hand_over(node: Node, session: RaftSession) -> None:
+    """Before the host shuts down, wait briefly until a spare has taken over this member's vote, if there is one."""
+
+    def is_done() -> bool:
+        voters = node.log.status().members.voters
+        spares = node.members.reachable() - node.members.stopping() - set(voters)
+        # An even number of voters means that the spare has been promoted, and a demotion follows.
+        return node.member not in voters or (not spares and len(voters) % 2 == 1)
+
+    session.announce_shutdown()
+    if len(node.log.status().members.voters) > 1:
+        with trio.move_on_after(HAND_OVER_TIMEOUT):
+            await node.log.wait_until(lambda: is_done() or bool(node.log.status().missing))
 
 
 async def _step(node: Node, raft: RaftNode) -> None:
@@ -54,7 +93,7 @@ async def _step(node: Node, raft: RaftNode) -> None:
     Between two promotions the number of voters is even, which raises the quorum without tolerating more failures.
     """
     is_probed = False
-    while (change := membership.plan_voter_change(raft.state, *_plan_inputs(node, raft), node.member)) is not None:
+    while (change := _plan(node, raft)) is not None:
         if isinstance(change, membership.TransferLeadership):
             await raft.transfer_leadership()
             break
@@ -74,18 +113,23 @@ async def _expire_stalled_joins(node: Node, removals: MemberRemovals, raft: Raft
             await node.store.transact(partial(removals.discard_join, number=number), requestor=AUTHOR, request=REQUEST)
 
 
-def _plan_inputs(node: Node, raft: RaftNode) -> tuple[int, set[int], frozenset[int]]:
-    """Return the desired number of voters, the available members, and the members whose log is caught up.
+def _plan(node: Node, raft: RaftNode) -> membership.VoteChange | membership.TransferLeadership | None:
+    """Return the next step toward the desired voters.
 
     A member must be connected and recently heard from to be promoted, because promoting a dead one could lose quorum.
-    An existing voter may be offline briefly for a restart. A member that cannot write to its disk counts as offline.
+    An existing voter may be offline briefly for a restart. A member that cannot write to its disk, or whose host is
+    shutting down, counts as offline.
     """
     status, ages = raft.status(), raft.liveness()
     recent_voters = {number for number in status.members.voters if ages.get(number, REPLACE_AFTER) < REPLACE_AFTER}
-    return (
+    stopping = node.members.stopping() if len(status.members.voters) > 1 else set()
+    return membership.plan_voter_change(
+        raft.state,
         node.settings.number("cluster.max_voters"),
-        (_online_members(raft) | recent_voters) - raft.stuck_members(),
+        (_online_members(raft) | recent_voters) - raft.stuck_members() - stopping,
         raft.caught_up_members(),
+        node.member,
+        voter_traits(View(raft.state)),
     )
 
 

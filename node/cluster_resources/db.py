@@ -8,19 +8,25 @@ import msgspec
 from lxdnode.drivers.config import without_empty
 from lxdnode.node.cluster_resources.records import D, MemberState, PreviousConfig, ResourceType
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
-from lxdnode.node.members.db import members, name_of
-from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.members.db import check_not_witness, hosts, members, name_of
+from lxdnode.node.members.records import MEMBERS, is_witness
 from lxdnode.node.store.tables import Tx, View
 
 
 def active_member_ids(view: View) -> list[int]:
-    """Return the IDs of the active cluster members."""
-    return [member.number for member in members(view)]
+    """Return the IDs of the active cluster members, other than witnesses."""
+    return [member.number for member in hosts(view)]
 
 
-def participating_member_ids(view: View) -> list[int]:
-    """Return the IDs of the members that must have every network and pool, including joining members."""
-    return sorted(member.number for _id, member in view.all(MEMBERS) if member.phase != "removed")
+def applies_to(record: D, view: View, member: int) -> bool:
+    """Return whether a member must have a network or pool. A witness keeps only those that it had before."""
+    return str(member) in record.parts or not is_witness(view, member)
+
+
+def participating_member_ids(view: View, record: D) -> list[int]:
+    """Return the IDs of the members that must have a network or pool, including joining members."""
+    present = (member.number for _id, member in view.all(MEMBERS) if member.phase != "removed")
+    return sorted(number for number in present if applies_to(record, view, number))
 
 
 def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config: Mapping[str, str]) -> None:
@@ -30,6 +36,7 @@ def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config
         fresh: The record to store if no member has defined the resource yet.
         config: The member-specific configuration.
     """
+    check_not_witness(tx, member)
     for key in sorted(config):
         if (declared := resource_type.keys.find(key)) is None or not declared.member:
             raise NodeError(f"Config key '{key}' may not be used as node-specific key")
@@ -53,13 +60,13 @@ def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, local_member: int) -
     """
     present, config = active_member_ids(tx), without_empty(fresh.config)
     own = resource_type.keys.member_keys(config)
-    if len(present) > 1 and own:
+    if own and (len(present) > 1 or is_witness(tx, local_member)):
         raise NodeError(
             f"Config key '{min(own)}' is node-specific: define it for each member (--target MEMBER), then create it "
             "without these keys"
         )
     id = tx.find(resource_type.kind, fresh.name)
-    parts = {str(number): MemberState() for number in participating_member_ids(tx)}
+    parts = {str(number): MemberState() for number in participating_member_ids(tx, fresh)}
     if id is not None:
         parts |= _defined_parts(resource_type, tx, id)
     else:
@@ -217,7 +224,7 @@ def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
         tx.delete(resource_type.table, id)
         return
     # Include members without recorded state: one may have stopped after creating the resource but before reporting it.
-    parts = {str(number): record.member_state(number) for number in participating_member_ids(tx)}
+    parts = {str(number): record.member_state(number) for number in participating_member_ids(tx, record)}
     deleting = msgspec.structs.replace(record, phase="deleting", version=record.version + 1, parts=parts)
     tx.put(resource_type.table, id, deleting)
 
@@ -230,7 +237,7 @@ def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: i
     record = tx.get(resource_type.table, id)
     if record is None or record.phase != "deleting":
         return
-    left = {str(number) for number in participating_member_ids(tx) if number != member}
+    left = {str(number) for number in participating_member_ids(tx, record) if number != member}
     parts = {number: part for number, part in record.parts.items() if number in left}
     if not parts:
         tx.delete(resource_type.table, id)
@@ -240,7 +247,8 @@ def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: i
 
 def locations(record: D, view: View) -> list[str]:
     """Return the sorted names of the members on which a resource is defined."""
-    known = [number for number in active_member_ids(view) if record.phase != "defined" or str(number) in record.parts]
+    having = (member.number for member in members(view) if applies_to(record, view, member.number))
+    known = [number for number in having if record.phase != "defined" or str(number) in record.parts]
     return sorted(name_of(view, number) for number in known)
 
 
@@ -293,5 +301,7 @@ def set_member_config(resource_type: ResourceType[D], tx: Tx, id: str, member: i
     """Set the member-specific configuration of a resource for one member."""
     record = tx.get(resource_type.table, id)
     if record is not None and record.member_state(member).config != config:
+        if not applies_to(record, tx, member):
+            check_not_witness(tx, member)
         part = msgspec.structs.replace(record.member_state(member), config=dict(config))
         tx.put(resource_type.table, id, msgspec.structs.replace(record, parts={**record.parts, str(member): part}))

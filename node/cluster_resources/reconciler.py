@@ -16,7 +16,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.cluster_resources import db
 from lxdnode.node.cluster_resources.records import D, MemberState, ResourceType
-from lxdnode.node.errors import AlreadyDone, NodeError, Unavailable
+from lxdnode.node.errors import AlreadyDone, NodeError, Unavailable, error_message
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.join_request import JoinPayload, member_values
 from lxdnode.node.reconcile.loop import Reconciler
@@ -95,7 +95,7 @@ class ResourceReconciler(ABC, Generic[D]):
         if self._node.log is self._leaving_raft:
             return
         record = self._node.store.view().get(self._resource_type.table, id)
-        if record is None or record.phase == "defined":
+        if record is None or record.phase == "defined" or not self._having(record, [self._node.member]):
             self._applied_versions.pop(id, None)
         elif record.phase == "deleting":
             await self._remove(id, record)
@@ -209,7 +209,9 @@ class ResourceReconciler(ABC, Generic[D]):
                 failure reasons are not kept.
         """
         initial, name = self._node.store.view().get(self._resource_type.table, id), self._name(id)
-        await self._wait_until(id, lambda record: db.is_reported(record, self._reachable()), limit, wait_for_local=True)
+        await self._wait_until(
+            id, lambda record: self._is_reported(record, self._reachable()), limit, wait_for_local=True
+        )
         reachable = self._reachable()
 
         def rule(tx: Tx) -> dict[str, str]:
@@ -264,7 +266,7 @@ class ResourceReconciler(ABC, Generic[D]):
     async def await_changed(self, id: str) -> None:
         """Wait until every reachable member has applied a resource's latest version. Raise NodeError if one failed."""
         record = await self._wait_until(
-            id, lambda record: db.is_reported(record, self._reachable()), CHANGE_TIMEOUT, wait_for_local=True
+            id, lambda record: self._is_reported(record, self._reachable()), CHANGE_TIMEOUT, wait_for_local=True
         )
         if record is not None:
             self._raise_failures(db.failures(record, self._node.store.view(), self._reachable()))
@@ -282,6 +284,13 @@ class ResourceReconciler(ABC, Generic[D]):
         record = await self._wait_until(id, lambda record: db.is_reported(record, left(record)), CREATE_TIMEOUT)
         if record is not None:
             self._raise_failures(db.failures(record, self._node.store.view(), left(record)))
+
+    def _having(self, record: D, member_ids: Collection[int]) -> list[int]:
+        view = self._node.store.view()
+        return [number for number in member_ids if db.applies_to(record, view, number)]
+
+    def _is_reported(self, record: D, member_ids: Collection[int]) -> bool:
+        return db.is_reported(record, self._having(record, member_ids))
 
     def _reachable(self) -> Collection[int]:
         return self._node.members.reachable() | {self._node.member}
@@ -308,7 +317,7 @@ class ResourceReconciler(ABC, Generic[D]):
             started = trio.current_time()
             while (record := self._node.store.view().get(self._resource_type.table, id)) is not None:
                 waited = trio.current_time() - started
-                waits = wait_for_local and not db.is_reported(record, [self._node.member])
+                waits = wait_for_local and not self._is_reported(record, [self._node.member])
                 if is_done(record) or (waited >= limit and not waits):
                     return record
                 if waited >= LOCAL_TIMEOUT:
@@ -346,7 +355,9 @@ class ResourceReconciler(ABC, Generic[D]):
 
         Finalizing too early would report a slow member's failure as a success.
         """
-        return record.phase != "deleting" and seconds < LOCAL_TIMEOUT and not db.is_reported(record, self._reachable())
+        return (
+            record.phase != "deleting" and seconds < LOCAL_TIMEOUT and not self._is_reported(record, self._reachable())
+        )
 
     async def _finalize(self, id: str) -> None:
         reachable = self._reachable()
@@ -374,10 +385,12 @@ class ResourceReconciler(ABC, Generic[D]):
     def member_keys(self, view: View) -> Iterator[tuple[str, str]]:
         """Yield (network or pool name, key) for each member-specific key that a joining member may set.
 
-        These are the member-specific keys that this member has, except for `volatile.*`.
+        These are the member-specific keys that this member has, except for `volatile.*`. A witness uses another's.
         """
+        hosts = db.active_member_ids(view)
+        example = hosts[0] if hosts and self._node.member not in hosts else self._node.member
         for name, record in sorted(db.required_for_join(self._resource_type, view).items()):
-            for key in sorted(record.member_state(self._node.member).config):
+            for key in sorted(record.member_state(example).config):
                 if not key.startswith("volatile."):
                     yield name, key
 
@@ -401,12 +414,15 @@ class ResourceReconciler(ABC, Generic[D]):
         self._applied_versions.clear()
         self._created_by_join.clear()
         for id in self._ids():
-            await self.reconcile(id)
-            record = self._node.store.view().get(self._resource_type.table, id)
-            part = record.member_state(self._node.member) if record else None
-            if record is not None and part is not None and part.reason:
+            try:
+                await self.reconcile(id)
+                record = self._node.store.view().get(self._resource_type.table, id)
+                reason = record.member_state(self._node.member).reason if record else ""
+            except (DriverError, OSError) as error:
+                reason = error_message(error)
+            if reason:
                 raise NodeError(
-                    f"{self._resource_type.kind} {record.name} cannot be created on this server: {part.reason}"
+                    f"{self._resource_type.kind} {self._name(id)} cannot be created on this server: {reason}"
                 )
 
     async def remove_all_from_host(self, only_created_by_join: bool = False, kept: Collection[str] = ()) -> None:

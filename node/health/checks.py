@@ -12,6 +12,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.health import cluster_checks, host_checks, resource_checks
 from lxdnode.node.health.findings import Context, Finding, Report, Skip
+from lxdnode.node.members.records import is_witness
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
@@ -51,6 +52,7 @@ CHECKS: dict[str, Check] = {
     "kernel-limits": _in_thread(host_checks.check_limits),
 }
 """All checks by name. Each has a section in doc/troubleshooting.md."""
+_FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
 
 
 async def run_checks(context: Context) -> Report:
@@ -60,6 +62,8 @@ async def run_checks(context: Context) -> Report:
 
     async def run(name: str) -> None:
         try:
+            if name in _FOR_CONTAINERS and is_witness(context.view, context.member):
+                raise Skip("a witness runs no containers")
             with trio.move_on_after(scaled_timeout(_TIMEOUT)):
                 results[name] = await CHECKS[name](context)
                 return

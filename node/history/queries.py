@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from lxdnode.node.certificates.records import TOKENS
+from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, project_of_url, with_project
@@ -303,12 +303,12 @@ def _display_value(write: Any, value: bytes | None) -> Any:
 
 
 def decode_redacted(table: str, name: str, value: bytes) -> Any:
-    """Decode a stored record, redacting secret settings, trust tokens and the cluster's private key."""
+    """Decode a stored record, redacting secret settings, tokens and the cluster's private key."""
     if table == SETTINGS.name and name in SECRETS:
         return HIDDEN
     decoded = msgspec.msgpack.decode(value)
     if isinstance(decoded, dict) and decoded.get("private_key"):
         decoded["private_key"] = HIDDEN
-    if table == TOKENS.name:
+    if any(table == tokens.name for tokens in TOKEN_TABLES):
         decoded["secret"] = HIDDEN
     return decoded

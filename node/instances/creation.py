@@ -107,7 +107,15 @@ class CreateRequest(Protocol):
         """Source from which the container is created."""
 
 
-def member_for(view: View, node: Node, project: str, request: CreateRequest, target: str, forwarded: bool) -> int:
+def member_for(
+    view: View,
+    node: Node,
+    launches: placement.Launches,
+    project: str,
+    request: CreateRequest,
+    target: str,
+    forwarded: bool,
+) -> int:
     """Return the ID of the member that should create the container.
 
     Args:
@@ -132,8 +140,8 @@ def member_for(view: View, node: Node, project: str, request: CreateRequest, tar
         source = _source_member(view, project, request.source)
         if placement.accepts(view, project, source):
             return source
-    workload = _workload(view, node, project, request)
-    return placement.choose_member(view, node, workload, group=target.removeprefix(placement.GROUP_PREFIX))
+    workload, group = _workload(view, node, project, request), target.removeprefix(placement.GROUP_PREFIX)
+    return launches.place(view, request.name, workload, group, downloads=bool(request.source.server))
 
 
 def container_to_refresh(view: View, project: str, request: CreateRequest) -> str | None:

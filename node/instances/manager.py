@@ -15,6 +15,7 @@ from lxdnode.node.instances.intents import MOVES, VOLUMES, containers_with_inten
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migrations.manager import Migrations
 from lxdnode.node.instances.moves.manager import Moves
+from lxdnode.node.instances.placement import Launches
 from lxdnode.node.instances.profile_changes import ProfileChanges
 from lxdnode.node.instances.reconcile import ContainerReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
@@ -43,6 +44,7 @@ class ContainerManager:
         self.lifecycle = Lifecycle(node, storage, networks, images, driver)
         self.runner = self.lifecycle.runner
         self._storage = storage
+        self.launches = Launches(node)
         self.boot = Autostart(node, self.lifecycle)
         self._changes = ContainerReconciler(node, storage, self.lifecycle)
         self.profile_changes = ProfileChanges(node, self.runner, self.lifecycle.root_volumes)

@@ -8,12 +8,15 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
+import trio
+
 from lxdnode.drivers.config import parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Container, Devices, Expanded
+from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Config, Container, Devices, Expanded
 from lxdnode.node.members import db as member_db
+from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, Member, settings_of
 from lxdnode.node.profiles.records import PROFILES
@@ -22,11 +25,14 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
+from lxdnode.raft.node import RaftNode
 
 GROUP_PREFIX = "@"
 _LIMIT = "limits.memory"
 _LOW_MEMORY = 0.1
 """A member with less than this share of its memory available is used only if all others are as short of it."""
+_RECORD_TIME, _DOWNLOAD_TIME = 3.0, 120.0
+"""Seconds for which a launch counts while its container has no record, without and with a download."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +63,41 @@ class NoMemberFits(NodeError):
         details = "; ".join(f"{name} {reason}" for name, reason in reasons.items()) or "there is no other member"
         super().__init__(f"No suitable cluster member could be found: {details}")
         self.reasons = reasons
+
+
+class Launches:
+    """The containers that this member has placed, until their records exist. Simultaneous launches spread by them."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._pending: list[tuple[float, str, int, Workload]] = []
+        """(deadline, container name, member ID, workload) of each launch. Nothing reports a failed one."""
+
+    def place(self, view: View, name: str, workload: Workload, group: str, *, downloads: bool) -> int:
+        """Choose the member for a new container as `choose_member` does, and remember the choice.
+
+        Args:
+            downloads: The container is recorded only after its image has been downloaded.
+        """
+        self._prune(view)
+        planned = [(number, other) for _deadline, _name, number, other in self._pending]
+        number = choose_member(view, self._node, workload, group=group, planned=planned)
+        deadline = trio.current_time() + (_DOWNLOAD_TIME if downloads else _RECORD_TIME)
+        self._pending.append((deadline, name, number, workload))
+        return number
+
+    async def run(self, raft: RaftNode) -> None:
+        """Forget each launch when its container is recorded, because it may be deleted before the next launch."""
+        async with raft.watch(CONTAINERS.name) as changes:
+            async for _ in changes:
+                self._prune(self._node.store.view())
+
+    def _prune(self, view: View) -> None:
+        self._pending = [
+            (deadline, name, number, workload)
+            for deadline, name, number, workload in self._pending
+            if deadline > trio.current_time() and view.find(KIND, name, workload.project) is None
+        ]
 
 
 def choose_member(
@@ -199,8 +240,8 @@ def _unscheduled(view: View, number: int, group: str) -> str:
     settings = settings_of(view, number)
     if group and group not in settings.groups:
         return f'is not in the group "{group}"'
-    mode = settings.config.get("scheduler.instance", "all")
-    return f"has scheduler.instance={mode}" if mode == "manual" or (mode == "group" and not group) else ""
+    mode = MEMBER_KEYS.value(settings.config, SCHEDULER)
+    return f"has {SCHEDULER}={mode}" if mode == "manual" or (mode == "group" and not group) else ""
 
 
 def _lacks_memory(workload: Workload, memory: Memory | None) -> str:

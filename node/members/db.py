@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.members.records import (
@@ -17,6 +18,7 @@ from lxdnode.node.members.records import (
     STANDALONE,
     Cluster,
     Member,
+    MemberSettings,
     Phase,
     is_witness,
     settings_of,
@@ -34,6 +36,12 @@ def is_clustered(view: View) -> bool:
     """Return whether clustering is enabled."""
     cluster = view.get(CLUSTERS, CLUSTER)
     return cluster is not None and cluster.enabled
+
+
+def check_clustered(view: View) -> None:
+    """Raise Invalid unless clustering is enabled."""
+    if not is_clustered(view):
+        raise Invalid('This server is not clustered: run "lxc cluster enable" first')
 
 
 def cluster_keypair(view: View) -> KeyPair | None:
@@ -127,6 +135,19 @@ def set_evacuated(tx: Tx, number: int, evacuated: bool) -> None:
     tx.put(MEMBER_SETTINGS, str(number), msgspec.structs.replace(settings_of(tx, number), evacuated=evacuated))
 
 
+def put_settings(tx: Tx, member: Member, settings: MemberSettings) -> None:
+    """Write a member's settings if they have changed.
+
+    Raises:
+        Invalid: Some members run an older release, which would ignore them.
+    """
+    if settings != settings_of(tx, member.number):
+        require_schema_version(tx, 4, "Member settings")
+        tx.put(MEMBER_SETTINGS, str(member.number), settings)
+        if member.phase in SERVING:
+            tx.event("cluster-member-updated", lifecycle_events.url("cluster", "members", member.name))
+
+
 def find_member(view: View, number: int) -> Member | None:
     """Return the member with the given ID in any phase, or None."""
     return view.get(MEMBERS, str(number))
@@ -201,7 +222,20 @@ def record_start(tx: Tx, number: int, own: KeyPair, version: str) -> Member:
         version=version,
     )
     tx.put(MEMBERS, str(number), new)
+    if old.phase == "joining":
+        _delete_join_token(tx, old)
     return new
+
+
+def finish_join(tx: Tx, number: int) -> None:
+    """Make a joining server a full member, and delete the token that it has used."""
+    _delete_join_token(tx, set_phase(tx, number, "member"))
+
+
+def _delete_join_token(tx: Tx, member: Member) -> None:
+    for id, token in list(tx.all(JOIN_TOKENS)):
+        if token.name == member.name:
+            tx.delete(JOIN_TOKENS, id)
 
 
 def announce_key(tx: Tx, number: int, fingerprint: str) -> None:

@@ -20,6 +20,8 @@ class JoinPayload(msgspec.Struct):
         addresses: The server's address settings.
         proves: Whether its version presents its own key to members that connect to it.
         has_authority: Whether it is in PKI mode. Older versions do not send this.
+        password: The trust password, or a join token.
+        witness: It joins with the role `witness`, and gets no pools and networks.
     """
 
     name: str
@@ -34,6 +36,7 @@ class JoinPayload(msgspec.Struct):
     proves: bool = False
     has_authority: bool = True
     architecture: str = ""
+    witness: bool = False
 
 
 def member_values(joiner: JoinPayload, entity: str, name: str) -> dict[str, str]:

@@ -7,15 +7,17 @@ import msgspec
 
 from lxdnode.drivers.hardware import memory as host_memory
 from lxdnode.node.members.db import members
-from lxdnode.node.members.records import Member
+from lxdnode.node.members.records import Member, settings_of
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.schema_version import required_release
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.version import VERSION
+from lxdnode.raft.consensus.membership import VoterTraits, by_preference
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 ONLINE, OFFLINE, BLOCKED = "Online", "Offline", "Blocked"
+DATABASE_ROLES = DATABASE_LEADER, DATABASE, DATABASE_STANDBY = "database-leader", "database", "database-standby"
 REACHABLE_WITHIN = 2.0
 """A member counts as reachable if its last heartbeat was within this many seconds."""
 
@@ -32,6 +34,25 @@ class Members:
         if self._store.log.status().leader == member.number:
             return "leader"
         return "voter" if member.voter else "spare"
+
+    def database_roles(self, member: Member) -> list[str]:
+        """Return a member's Raft role in LXD's terms.
+
+        Every member has the whole database and can be promoted. The stand-bys are the first `cluster.max_standby` of
+        the reachable non-voters, in the order in which an additional voter would be chosen.
+        """
+        if (role := self.role(member)) != "spare":
+            return [DATABASE_LEADER, DATABASE] if role == "leader" else [DATABASE]
+        view, available = self._store.view(), self.reachable() - self.stopping()
+        voters = [other.number for other in members(view) if other.voter]
+        spares = [other.number for other in members(view) if other.phase == "member" and not other.voter]
+        ordered = by_preference([number for number in spares if number in available], voters, voter_traits(view))
+        return [DATABASE_STANDBY] if member.number in ordered[: self._settings.number("cluster.max_standby")] else []
+
+    def stopping(self) -> set[int]:
+        """Return the IDs of the members that have announced the shutdown of their host."""
+        reports = self._store.log.reports().items()
+        return {number for number, report in reports if report and _shutdown_decoder.decode(report).stopping}
 
     def reachable(self) -> set[int]:
         """Return the IDs of the members with a very recent heartbeat. Requests wait only for these members."""
@@ -61,6 +82,12 @@ class Members:
         return [member for member in serving if ages.get(member.number, float("inf")) <= threshold]
 
 
+def voter_traits(view: View) -> dict[int, VoterTraits]:
+    """Return what the choice of voters considers about each member, by ID."""
+    settings = {member.number: settings_of(view, member.number) for member in members(view)}
+    return {number: VoterTraits(own.failure_domain, own.is_witness) for number, own in settings.items()}
+
+
 @dataclass(frozen=True)
 class MemberStatus:
     """A member's status and message in LXD's wording, and the seconds (`age`) since the leader last heard from it."""
@@ -87,13 +114,22 @@ class Memory(msgspec.Struct, frozen=True):
     memory_available: int = 0
 
 
+class _Shutdown(msgspec.Struct, frozen=True):
+    stopping: bool = False
+
+
+_shutdown_decoder = msgspec.msgpack.Decoder(_Shutdown)
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)
 _memory_decoder = msgspec.msgpack.Decoder(Memory)
 
 
-def local_report() -> bytes:
-    """Return what this member sends with its heartbeats: the fields of `DaemonVersion` and of `Memory`."""
-    parts = DaemonVersion(VERSION, SCHEMA_VERSION), Memory(host_memory.usable(), host_memory.available())
+def local_report(stopping: bool = False) -> bytes:
+    """Return what this member sends with its heartbeats: its version, its memory, and whether it is shutting down."""
+    parts = (
+        DaemonVersion(VERSION, SCHEMA_VERSION),
+        Memory(host_memory.usable(), host_memory.available()),
+        _Shutdown(stopping),
+    )
     return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})
 
 

@@ -10,7 +10,7 @@ from lxdnode.drivers.network.addresses import is_within
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.members.db import is_clustered, members
+from lxdnode.node.members.db import hosts, is_clustered, members
 from lxdnode.node.networks import acls, forwards, used_by
 from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, Network, find_network
 from lxdnode.node.profiles.records import PROFILES
@@ -56,7 +56,7 @@ def _check_parents(view: View, network: Network | None) -> None:
     if network is None or network.type == "bridge":
         return
     others = [other for _id, other in view.all(NETWORKS) if other.name != network.name and other.phase != "deleting"]
-    for member in members(view):
+    for member in hosts(view):
         config = network.config_for(member.number)
         if not (parent := config.get("parent")):
             remedy = f" on member {member.name}: set it with --target" if is_clustered(view) else ""

@@ -7,12 +7,14 @@ from urllib.parse import quote
 
 import msgspec
 
-from lxdnode.drivers.config import InvalidKey, without_empty
+from lxdnode.drivers.config import InvalidKey, split_list, without_empty
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
@@ -59,6 +61,7 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
         name=name, description=description, config=dict.fromkeys(FEATURES, "true") | without_empty(config)
     )
     _check_config(project)
+    _check_cluster_groups(tx, project)
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
     id = str(uuid.uuid4())
     _register_name(tx, name, id)
@@ -81,6 +84,7 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
     _check_config(new)
     if new == old:
         return
+    _check_cluster_groups(tx, new)
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
     if changed := [key for key in (*FEATURES, NETWORKS_FEATURE) if old.has(key) != new.has(key)]:
         if name == DEFAULT_PROJECT:
@@ -153,6 +157,13 @@ def _check_config(project: Project) -> None:
         raise Invalid(str(error)) from None
     if project.has(NETWORKS_FEATURE) and project.name != DEFAULT_PROJECT:
         raise Invalid(f'"{NETWORKS_FEATURE}" is not supported: all projects use the networks of the default project')
+
+
+def _check_cluster_groups(tx: Tx, project: Project) -> None:
+    for name in split_list(project.config.get(restrictions.CLUSTER_GROUPS, "")):
+        require_schema_version(tx, 4, "Cluster groups")
+        if name != DEFAULT_GROUP and tx.get(CLUSTER_GROUPS, name) is None:
+            raise Invalid(f'Invalid {restrictions.CLUSTER_GROUPS}: cluster group "{name}" does not exist')
 
 
 def _id(view: View, name: str) -> str:

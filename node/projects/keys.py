@@ -88,6 +88,11 @@ PROJECT_KEYS = Table(
         Key("limits.virtual-machines", uint32, extension="projects_limits", doc="For virtual machines only"),
         Key("restricted", boolean, "false", extension="projects_restrictions", doc="Enforce the `restricted.*` keys"),
         _restriction("backups", "Exports of containers", extension="projects_restricted_backups_and_snapshots"),
+        Key(
+            "restricted.cluster.groups",
+            extension="clustering_groups",
+            doc="Comma-separated cluster groups on whose members containers may be placed; if unset, all",
+        ),
         _restriction(
             "cluster.target",
             "Choosing a container's cluster member. Administrators always can",

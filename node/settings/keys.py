@@ -59,6 +59,13 @@ def _voters(value: str) -> None:
 
 
 @accepts("integer")
+def _standbys(value: str) -> None:
+    _integer(value)
+    if value and not 0 <= int(value) <= 5:
+        raise ValueError("value must be between 0 and 5")
+
+
+@accepts("integer")
 def _seconds(value: str) -> None:
     _integer(value)
     if value and int(value) <= 0:
@@ -197,6 +204,22 @@ SERVER_KEYS = Table(
             live=True,
             member=True,
             doc="host[:port] for cluster traffic, if different from core.https_address",
+        ),
+        Key(
+            "cluster.join_token_expiry",
+            check_expiry,
+            "3H",
+            live=True,
+            extension="cluster_join_token_expiry",
+            doc="Time for which a new join token is valid, such as 30M or 1d",
+        ),
+        Key(
+            "cluster.max_standby",
+            _standbys,
+            "2",
+            live=True,
+            extension="clustering_sizing",
+            doc="Number of non-voters that have the role database-standby. All members have a copy of the database",
         ),
         Key("cluster.max_voters", _voters, "3", live=True, doc="Maximum number of Raft voters in the cluster"),
         Key(
@@ -377,6 +400,7 @@ BACKUP_SIGNING_KEY = "backups.signing_key"
 """The key that signs exported backups. It is stored like `LOGIN_SECRET`."""
 SECRETS = frozenset({PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, "maas.api.key"})
 """Settings that are never shown in the history, not even as a hash."""
+JOIN_TOKEN_EXPIRY = "cluster.join_token_expiry"
 TOKEN_EXPIRY = "core.remote_token_expiry"
 TRUST_CA = "core.trust_ca_certificates"
 TRUSTED_PROXY = "core.https_trusted_proxy"
@@ -386,7 +410,17 @@ ORIGIN = "core.https_allowed_origin"
 CLUSTER_ADDRESS = "cluster.https_address"
 METRICS_ADDRESS = "core.metrics_address"
 METRICS_AUTHENTICATION = "core.metrics_authentication"
-EXTRA_KEYS = frozenset({DEFAULT_ARCHITECTURE, METRICS_AUTHENTICATION, TOKEN_EXPIRY, TRUST_CA, TRUSTED_PROXY})
+EXTRA_KEYS = frozenset(
+    {
+        "cluster.max_standby",
+        JOIN_TOKEN_EXPIRY,
+        DEFAULT_ARCHITECTURE,
+        METRICS_AUTHENTICATION,
+        TOKEN_EXPIRY,
+        TRUST_CA,
+        TRUSTED_PROXY,
+    }
+)
 """Cluster-wide keys that the first release does not know. Add every new one: see `records.CLUSTER_EXTRA`."""
 METRICS_SCHEME = "metrics://"
 """Prefix of a listen address on which only the metrics and health checks are served."""

@@ -22,6 +22,7 @@ from lxdnode.drivers.storage.dir.driver import NO_PROJECT_QUOTAS
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files
 from lxdnode.node.storage.records import NOUN, POOLS, Pool, Volume, to_driver_volume
@@ -113,6 +114,7 @@ class Pools(ResourceReconciler[Pool]):
         _id, record = self._node.store.view().get_by_name(POOLS, name)
         part = record.member_state(self._node.member)
         if part.state != "created":
+            check_not_witness(self._node.store.view(), self._node.member)
             raise NodeError(f'storage pool "{name}" is not ready on this member: {part.reason or record.phase}')
         driver = self.driver_of(record)
         if not driver.is_mounted:

@@ -13,6 +13,7 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
 from lxdnode.node.instances.records import KIND as CONTAINER
+from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import (
     VOLUMES_FEATURE,
@@ -154,6 +155,7 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
     Raises:
         NodeError: The pool is not ready, the configuration is invalid or the name is in use.
     """
+    check_not_witness(tx, volume.member)
     if volume.kind == "custom":
         check_has_feature(tx, volume.project, VOLUMES_FEATURE)
     if pool.phase not in ("creating", "created"):

@@ -249,6 +249,11 @@ EXPLICIT_ACTIONS = {
     "storage-volume-restored": "A custom volume was restored from the snapshot in `snapshot`.",
     "config-updated": "The server configuration changed.",
     "cluster-enabled": "A standalone server became the first member of a cluster.",
+    "cluster-token-created": "A join token was issued.",
+    "cluster-group-created": "A cluster group was created.",
+    "cluster-group-updated": "The description or the members of a cluster group were replaced.",
+    "cluster-group-renamed": "A cluster group was renamed from `old_name`.",
+    "cluster-group-deleted": "A cluster group was deleted.",
     "cluster-certificate-updated": "The cluster certificate was replaced.",
 }
 """Descriptions, for the manual, of the actions that transaction functions add with `Tx.event`."""

@@ -1,6 +1,7 @@
 """Derive the Raft configuration from the `members` table, and plan voter promotions and demotions."""
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 import msgspec
@@ -98,8 +99,47 @@ class TransferLeadership:
     """Planned step: transfer leadership, because the leader is the next voter to be demoted."""
 
 
+@dataclass(frozen=True, slots=True)
+class VoterTraits:
+    """What the choice of voters considers about a member. Members of one `domain` are likely to fail together."""
+
+    domain: str = ""
+    is_witness: bool = False
+
+
+Traits = Mapping[int, VoterTraits]
+_ORDINARY = VoterTraits()
+
+
+def _cost(voters: Iterable[int], traits: Traits) -> tuple[int, int]:
+    """Rate a set of voters against others of its size. The lowest is spread most evenly, then has most witnesses.
+
+    A witness is the worst choice for a single voter, on which the whole cluster depends.
+    """
+    chosen = [traits.get(number, _ORDINARY) for number in voters]
+    witnesses = sum(voter.is_witness for voter in chosen)
+    concentration = sum(count**2 for count in Counter(voter.domain for voter in chosen).values())
+    return concentration, witnesses if len(chosen) == 1 else -witnesses
+
+
+def by_preference(
+    spares: Iterable[int], voters: Collection[int], traits: Traits, lost: Collection[int] = ()
+) -> list[int]:
+    """Sort spares by how well each would complement the `voters`. The domains of `lost` voters win a tie."""
+    vacant = {traits.get(number, _ORDINARY).domain for number in lost}
+    return sorted(
+        spares,
+        key=lambda spare: (_cost([*voters, spare], traits), traits.get(spare, _ORDINARY).domain not in vacant, spare),
+    )
+
+
 def plan_voter_change(
-    state: State, max_voters: int, reachable: Collection[int], caught_up: Collection[int], leader: int
+    state: State,
+    max_voters: int,
+    reachable: Collection[int],
+    caught_up: Collection[int],
+    leader: int,
+    traits: Traits | None = None,
 ) -> VoteChange | TransferLeadership | None:
     """Return the leader's next step toward the desired set of voters, or None if no change is needed.
 
@@ -109,14 +149,15 @@ def plan_voter_change(
     voters, but with three, any two suffice.
 
     An offline voter is replaced by promoting a spare first and demoting it afterwards. Leaving voters are demoted once
-    they are replaced, and after offline voters, so that quorum is preserved.
+    they are replaced, and after offline voters, so that quorum is preserved. The same two steps swap a voter for a
+    spare if that spreads the voters over more failure domains, or gives a witness a vote.
 
     Args:
         reachable: Members heard from recently, including the leader.
         caught_up: Members whose logs are up to date. A spare must be among them, since a lagging voter would stall
             commits.
     """
-    documents = members_in(state)
+    documents, traits = members_in(state), traits or {}
     voters = [number for number, member in sorted(documents.items()) if member.voter and member.phase in VOTING]
     leaving = [number for number in voters if documents[number].phase == "leaving"]
     kept = [number for number in voters if number not in leaving]
@@ -127,11 +168,19 @@ def plan_voter_change(
     absent = [] if offline else [number for number in idle if number not in spares]
     wanted = min(max_voters, len(kept) + len(spares) + len(returning) + len(absent[:1]))
     wanted -= 1 - wanted % 2
+    online = [number for number in kept if number not in offline]
     if spares and (len(kept) < wanted or (offline and len(kept) == wanted)):
-        return VoteChange(spares[0], voter=True)
+        return VoteChange(by_preference(spares, online, traits, offline + leaving)[0], voter=True)
+    if spares and not leaving and len(kept) == wanted > 1:
+        swaps = ((_cost({*kept, spare} - {voter}, traits), spare) for spare in spares for voter in kept)
+        cost, spare = min(swaps)
+        if cost < _cost(kept, traits):
+            return VoteChange(spare, voter=True)
     if absent and not leaving and len(kept) < wanted and len(kept) % 2 == 0:
         return VoteChange(absent[0], voter=True)
-    surplus = offline + [number for number in reversed(kept) if number not in offline and number != leader]
+    surplus = offline + sorted(
+        online, key=lambda number: (_cost(set(kept) - {number}, traits), number == leader, -number)
+    )
     present = [number for number in leaving if number in reachable]
     unreachable = [number for number in voters if number not in reachable]
     demoted = unreachable + present if leaving and kept else surplus if len(kept) > max(wanted, 1) else []

@@ -274,6 +274,10 @@ class Daemon:
         }
         self.command("init", "--preseed", stdin=json.dumps(wanted).encode())
 
+    def join_token(self, name: str) -> str:
+        """Issue the token with which a server joins this member's cluster as `name`."""
+        return self.lxc("cluster", "add", name).stdout.decode().split()[-1]
+
     def command(self, *argv: str, stdin: bytes = b"", check: bool = True) -> subprocess.CompletedProcess[bytes]:
         """Run the `lxd-node` command on this state directory."""
         enter = self.host.enter if self.host else []
@@ -385,6 +389,10 @@ class Cluster:
         """Join a new member through `through`, by default the first member."""
         wanted = {"cluster": self.join_request(member, through)}
         member.command("init", "--preseed", stdin=json.dumps(wanted).encode())
+
+    def join_with_token(self, member: Daemon, *options: str) -> None:
+        """Join a new member as an administrator would, with a token from the first member."""
+        member.command("cluster", "join", self.members[0].join_token(member.name), *options)
 
     def join_request(self, member: Daemon, through: Daemon | None = None) -> dict[str, Any]:
         """Return the PUT /1.0/cluster body that joins `member` through `through`, by default the first member."""

@@ -38,7 +38,7 @@ def names(member: Daemon) -> set[str]:
 
 
 def votes(member: Daemon) -> list[bool]:
-    return [one["database"] for one in member.get("/1.0/cluster/members?recursion=1")]
+    return [one["role"] != "spare" for one in member.get("/1.0/cluster/members?recursion=1")]
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ class ForkServer:
     def __init__(self) -> None:
         self._socket: trio.socket.SocketType | None = None
         self._ready = trio.Event()
+        self._has_replied = self._cannot_start = False
         self.pid = 0
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -64,6 +65,10 @@ class ForkServer:
                 self._socket.close()  # Makes the fork server exit if it is still running.
                 with trio.CancelScope(shield=True):
                     await process.wait()
+            if process.returncode == 1 and not self._has_replied:  # An exception, which it has printed.
+                self._cannot_start = True
+                self._ready.set()
+                return
             await trio.sleep(_RESTART_DELAY)
 
     async def request(self, action: str, *descriptors: int, **fields: Any) -> str:
@@ -80,13 +85,17 @@ class ForkServer:
         """Send a request to the fork server, and return the channel for further replies along with the first reply."""
         while True:
             await self._ready.wait()
+            if self._cannot_start:
+                raise DriverError("Cannot run containers: liblxc failed to load. Repair it, and restart lxd-node")
             ours, theirs = socket.socketpair()
             channel = Channel(action, ours)
             try:
                 with theirs:
                     await channel.send({"action": action, **fields})
                     await self._send_descriptors(theirs.fileno(), *descriptors)
-                return channel, await channel.receive()
+                reply = await channel.receive()
+                self._has_replied = True
+                return channel, reply
             except (BrokenPipeError, ConnectionResetError, trio.ClosedResourceError):
                 channel.close()  # The fork server exited before the request was read, so retrying is safe.
                 await trio.sleep(_RESTART_DELAY / 10)

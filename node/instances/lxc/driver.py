@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
+import structlog
 import trio
 
 from lxdnode.drivers.devices.nic import start_barrier
@@ -30,6 +31,8 @@ from lxdnode.node.instances.running.start_settings import cgroup_name
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 
+logger = structlog.get_logger(__name__)
+
 _FEATURES = """cgroup2 core_scheduling devpts_fd idmapped_mounts_v2 mount_injection_file network_gateway_device_route
 network_ipvlan network_l2proxy network_phys_macvlan_mtu network_veth_router pidfd seccomp_allow_deny_syntax
 seccomp_notify seccomp_proxy_send_notify_fd""".split()
@@ -55,8 +58,11 @@ class LxcDriver:
         self._runtime.directory.mkdir(mode=0o711, exist_ok=True)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._runtime.spawner.run)
-            self.version, *present = (await self._runtime.spawner.request("version", extensions=_FEATURES)).split()
-            self.features = {name: name in present for name in _FEATURES}
+            try:
+                self.version, *present = (await self._runtime.spawner.request("version", extensions=_FEATURES)).split()
+                self.features = {name: name in present for name in _FEATURES}
+            except DriverError as error:  # The member can still vote, which is all that a witness does.
+                logger.warning("the instance driver is not operational", error=str(error))
             self.devices = DeviceManager(self._node, self._storage, self._runtime, nursery, shift_volumes)
             await self._lxcfs.check()
             task_status.started()

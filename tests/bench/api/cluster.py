@@ -94,7 +94,9 @@ class Benchmark:
         async with asyncio.timeout(120):
             while True:
                 with contextlib.suppress(*REQUEST_ERRORS):
-                    if all(row["database"] and row["status"] == "Online" for row in await self._list_members(via)):
+                    if all(
+                        row["role"] != "spare" and row["status"] == "Online" for row in await self._list_members(via)
+                    ):
                         return
                 await asyncio.sleep(0.1)
 

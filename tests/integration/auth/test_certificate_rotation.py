@@ -30,7 +30,7 @@ def three(directory: Path) -> Iterator[Cluster]:
     created = Cluster(directory / "t", 3, f"lxdk{os.getpid() % 1000}", "10.102.0")
     try:
         created.start().form(storage_pools=[POOL])
-        within(15, "there are three voters", lambda: all(one["database"] for one in members(created[1])))
+        within(15, "there are three voters", lambda: all(one["role"] != "spare" for one in members(created[1])))
         yield created
     finally:
         created.stop()

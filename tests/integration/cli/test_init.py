@@ -179,11 +179,11 @@ def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
     netwroks: [{name: br0}]
     storage_pools: [{name: a, drivr: dir, size: 1}]
     profiles: [{name: b, config: [x], devices: {eth0: nic}}]
-    cluster: {enable: true, cluster_token: abc, member_config: [{entty: network}]}
+    cluster: {enable: true, token: abc, member_config: [{entty: network}]}
     """
     failed = fresh.command("init", "--preseed", stdin=document, check=False)
     assert failed.returncode == 1
-    fields = ("netwroks", "drivr", "size", "devices", "config", "enable", "cluster_token", "entty")
+    fields = ("netwroks", "drivr", "size", "devices", "config", "enable", "token", "entty")
     for field, line in zip(fields, failed.stderr.decode().splitlines()[1:], strict=True):
         assert f'"{field}"' in line
     assert fresh.get("/1.0")["config"] == {}

@@ -25,7 +25,6 @@ IMAGE_SERVER = "https://images.lxd.canonical.com"
 SERVERS = ("alpha", "beta", "gamma")
 INSTALLATION = "every server"
 """The block that installs the package. The harness starts the daemons instead, and the package has its own test."""
-JOIN_ANSWERS = "example-secret\nyes\n"
 
 
 @pytest.fixture
@@ -81,22 +80,24 @@ def test_tutorial(servers: Cluster, directory: Path) -> None:
     assert len(blocks) == TUTORIAL.read_text().count("```sh"), "each block must start with '# On SERVER'"
     with https_server.serve(host_of(servers[1]), directory / "web") as site:
         publish_debian(site)
+        tokens: dict[str, str] = {}
         for server, commands, expected in blocks:
             if server == INSTALLATION:
                 continue
             member = servers.members[SERVERS.index(server)]
+            script = commands.replace(IMAGE_SERVER, site.url).replace("TOKEN", tokens.get(server, ""))
             result = subprocess.run(
-                [*host_of(member).enter, "bash", "-ec", commands.replace(IMAGE_SERVER, site.url)],
+                [*host_of(member).enter, "bash", "-ec", script],
                 env=member.environment,
                 cwd=directory,
-                input=JOIN_ANSWERS if "cluster join" in commands else "",
+                input="",
                 capture_output=True,
                 text=True,
                 timeout=scaled_timeout(180),
-                start_new_session=True,  # Otherwise the password is read from the terminal.
             )
             assert result.returncode == 0, f"{commands}\n{result.stdout}{result.stderr}"
             assert result.stdout.endswith(expected), commands
+            tokens |= dict(re.findall(r"Member (\w+) join token:\n(\S+)", result.stdout))
 
     assert [one["server_name"] for one in servers[3].get("/1.0/cluster/members?recursion=1")] == list(SERVERS)
 

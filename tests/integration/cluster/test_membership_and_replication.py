@@ -15,7 +15,7 @@ from tests.harness.servers import POOL, host_of
 
 def roles(member: Daemon) -> dict[str, bool]:
     """Map each member's name to whether it is a voter, as seen by `member`."""
-    return {one["server_name"]: one["database"] for one in member.get("/1.0/cluster/members?recursion=1")}
+    return {one["server_name"]: one["role"] != "spare" for one in member.get("/1.0/cluster/members?recursion=1")}
 
 
 def profiles(member: Daemon) -> set[str]:

@@ -34,6 +34,7 @@ def mixed(directory: Path) -> Iterator[Cluster]:
 
 
 @pytest.mark.extension("images_default_architecture")
+@pytest.mark.extension("clustering_architecture")
 def test_placement_follows_the_architecture(mixed: Cluster, image: bytes) -> None:
     api, empty = mixed[2], {"source": {"type": "none"}}
 
@@ -41,6 +42,7 @@ def test_placement_follows_the_architecture(mixed: Cluster, image: bytes) -> Non
         api.post(f"/1.0/instances?project={project}", {"name": name, **body})
         return str(api.get(f"/1.0/instances/{name}?project={project}")["location"])
 
+    assert mixed[1].get("/1.0/cluster/members/m2")["architecture"] == "s390x"
     fingerprint = api.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     native = api.get(f"/1.0/images/{fingerprint}")["architecture"]
     api.patch("/1.0", {"config": {"images.default_architecture": "s390x"}})

@@ -40,10 +40,10 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
     within(
         15,
         "there are three voters",
-        lambda: sum(one["database"] for one in five[1].get("/1.0/cluster/members?recursion=1")) == 3,
+        lambda: sum(one["role"] != "spare" for one in five[1].get("/1.0/cluster/members?recursion=1")) == 3,
     )
     info = five[1].get("/1.0/cluster/members?recursion=1")
-    voters = [member for member, one in zip(five.members, info, strict=True) if one["database"]]
+    voters = [member for member, one in zip(five.members, info, strict=True) if one["role"] != "spare"]
     stale, best = [member for member in five.members if member not in voters]
     five[1].post("/1.0/profiles", {"name": "early"})
     within(5, "the learner has the profile", lambda: "early" in profiles(stale))
@@ -143,7 +143,7 @@ def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
 def _halted(five: Cluster) -> tuple[Daemon, Daemon]:
     """Kill the leader and suspend another voter. Returns the suspended and the remaining voter."""
     info = within(15, "there are three voters", lambda: _with_three_voters(five))
-    leader, stopped, asked = [member for member, one in zip(five.members, info, strict=True) if one["database"]]
+    leader, stopped, asked = [member for member, one in zip(five.members, info, strict=True) if one["role"] != "spare"]
     leader.kill()
     stopped.signal(signal.SIGSTOP)
     within(10, "quorum is lost", lambda: asked.get("/internal/cluster/status")["missing"])
@@ -169,7 +169,7 @@ def test_at_most_one_concurrent_recovery_succeeds(five: Cluster) -> None:
     info = within(15, "there are three voters", lambda: _with_three_voters(five))
     survivors = []
     for member, one in zip(five.members, info, strict=True):
-        if one["database"]:
+        if one["role"] != "spare":
             member.kill()
         else:
             survivors.append(member)
@@ -244,7 +244,7 @@ def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Pat
 
 def _with_three_voters(cluster: Cluster) -> list[dict[str, Any]] | None:
     info: list[dict[str, Any]] = cluster[1].get("/1.0/cluster/members?recursion=1")
-    return info if sum(one["database"] for one in info) == 3 else None
+    return info if sum(one["role"] != "spare" for one in info) == 3 else None
 
 
 @pytest.fixture

@@ -48,7 +48,7 @@ def old_cluster(directory: Path) -> Iterator[Cluster]:
         for member in others:
             cluster.join(member)
         members = "/1.0/cluster/members?recursion=1"
-        within(15, "all members are voters", lambda: all(one["database"] for one in first.get(members)))
+        within(15, "all members are voters", lambda: all(one["role"] != "spare" for one in first.get(members)))
         for member in cluster.members:
             run(*host_of(member).enter, "ip", "link", "add", "spare", "mtu", "1450", "type", "veth")
         yield cluster

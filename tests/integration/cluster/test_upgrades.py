@@ -62,7 +62,7 @@ def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
         first.command("init", "--preseed", stdin=bootstrap_preseed(first))
         for member in others:
             created.join(member)
-        within(15, "all members are voters", lambda: all(one["database"] for one in shown(first).values()))
+        within(15, "all members are voters", lambda: all(one["role"] != "spare" for one in shown(first).values()))
         yield created
     finally:
         created.stop()
@@ -215,7 +215,7 @@ def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
     follower.start().wait_ready(30)
     assert {"before", "meanwhile"} <= profiles(follower)
     follower.post("/1.0/profiles", {"name": "later"})
-    within(10, "the follower is a voter again", lambda: shown(old_three[1])[follower.name]["database"])
+    within(10, "the follower is a voter again", lambda: shown(old_three[1])[follower.name]["role"] != "spare")
 
 
 def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:

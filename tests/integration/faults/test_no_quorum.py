@@ -19,7 +19,7 @@ def lonely(cluster: Cluster, image: bytes) -> Iterator[Daemon]:
     within(
         10,
         "there are three voters",
-        lambda: all(one["database"] for one in first.get("/1.0/cluster/members?recursion=1")),
+        lambda: all(one["role"] != "spare" for one in first.get("/1.0/cluster/members?recursion=1")),
     )
     first.call("POST", "/1.0/images", image)
     fingerprint = first.get("/1.0/images")[0].rsplit("/", 1)[1]

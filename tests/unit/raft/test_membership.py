@@ -6,7 +6,13 @@ import msgspec
 import pytest
 
 from lxdnode.raft.consensus import membership
-from lxdnode.raft.consensus.membership import TransferLeadership, VoteChange, configuration, plan_voter_change
+from lxdnode.raft.consensus.membership import (
+    TransferLeadership,
+    VoteChange,
+    VoterTraits,
+    configuration,
+    plan_voter_change,
+)
 from lxdnode.raft.consensus.proposals import Refused
 from lxdnode.raft.fsm.state import State, apply
 from lxdnode.raft.fsm.transaction import Members, Put
@@ -73,6 +79,40 @@ def test_next_voter_change(
     state = _state(**phases)
     reachable = {number for number in membership.members_in(state) if number not in away}
     assert plan_voter_change(state, 3, reachable, reachable, leader=1) == step
+
+
+@pytest.mark.parametrize(
+    ("domains", "before", "away", "after"),
+    [
+        ("abcabc", {1, 2, 3}, (), {1, 2, 3}),
+        ("abcdbc", {1, 2, 3}, (2,), {1, 3, 5}),  # Its own domain comes first.
+        ("abcabd", {1, 2, 3}, (2, 5), {1, 3, 6}),  # Then an unused one.
+        ("abca", {1, 2, 3}, (2,), {1, 3, 4}),  # Then any.
+        ("aaabc", {1, 2, 3}, (), {1, 4, 5}),
+        ("aaabb", {1, 2, 3}, (), {1, 2, 4}),
+        ("aaabc", {1, 2, 3}, (5,), {1, 2, 4}),
+        ("aabbc", {1}, (), {1, 3, 5}),
+        ("aaaA", {1, 2, 3}, (), {1, 2, 4}),
+        ("abcA", {1, 2, 3}, (), {2, 3, 4}),  # The leader gives way.
+        ("abcAA", {2, 3, 4}, (), {2, 3, 4}),  # Domains matter more than witnesses.
+        ("aA", {1}, (), {1}),  # A witness is never the only voter.
+        ("Aa", {1, 2}, (), {2}),
+    ],
+)
+def test_voters_spread_over_failure_domains(
+    domains: str, before: set[int], away: Collection[int], after: set[int]
+) -> None:
+    """Each letter is the domain of one member, in upper case for a witness."""
+    traits = {number: VoterTraits(letter.lower(), letter.isupper()) for number, letter in enumerate(domains, 1)}
+    reachable, voters, leader = traits.keys() - away, set(before), min(before)
+    for _ in range(10):
+        state = _state(**{f"m{number}": "member+" if number in voters else "member" for number in traits})
+        step = plan_voter_change(state, 3, reachable, reachable, leader, traits)
+        if isinstance(step, VoteChange):
+            voters ^= {step.member}
+        elif step is not None:
+            leader = min(voters - {leader})
+    assert (voters, step) == (after, None)
 
 
 def test_lagging_spare_is_not_promoted() -> None:

@@ -1,0 +1,105 @@
+"""Build the request with which this server joins a cluster: decode a join token, and verify the cluster's identity."""
+
+import base64
+import socket
+import ssl
+from typing import Any
+
+import click
+import msgspec
+
+from lxdnode.node.cli.client import ApiError, Client
+from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, is_wildcard, with_port
+from lxdnode.node.tls.fingerprint import fingerprint_of_pem
+
+_CONNECT_TIMEOUT = 10.0
+
+
+class JoinToken(msgspec.Struct, frozen=True):
+    """The content of a token that `lxc cluster add` has printed. `fingerprint` is that of the cluster certificate."""
+
+    server_name: str
+    fingerprint: str
+    addresses: list[str]
+    secret: str
+
+
+def decode_token(text: str) -> JoinToken:
+    """Decode a join token, or raise ApiError."""
+    try:
+        return msgspec.json.decode(base64.b64decode(text, validate=True), type=JoinToken)
+    except (ValueError, msgspec.DecodeError):
+        raise ApiError('Invalid join token: copy the whole line that "lxc cluster add NAME" prints') from None
+
+
+def with_token(client: Client, text: str, request: dict[str, Any]) -> dict[str, Any]:
+    """Complete the body of a `PUT /1.0/cluster` from a join token. The fields that `request` has set are kept.
+
+    Raises:
+        ApiError: The token is invalid, or no member presents the certificate that it names.
+    """
+    token = decode_token(text.strip())
+    given = {field: value for field, value in request.items() if value}
+    addresses = [with_port(given["cluster_address"])] if "cluster_address" in given else token.addresses
+    address, certificate = _find_member(addresses, token.fingerprint)
+    return {
+        "enabled": True,
+        "server_name": token.server_name,
+        **given,
+        "server_address": given.get("server_address") or own_address(client, address),
+        "cluster_address": address,
+        "cluster_certificate": certificate,
+        "cluster_token": text.strip(),
+    }
+
+
+def _find_member(addresses: list[str], fingerprint: str) -> tuple[str, str]:
+    """Return the first address at which the certificate with this fingerprint is presented, and the certificate."""
+    failures = []
+    for address in addresses:
+        try:
+            certificate = fetch_certificate(address)
+        except ApiError as error:
+            failures.append(str(error))
+            continue
+        if fingerprint_of_pem(certificate) == fingerprint:
+            return address, certificate
+        failures.append(f"the certificate of {address} does not match the token")
+    raise ApiError(f"Unable to connect to any of the cluster members specified in join token: {'; '.join(failures)}")
+
+
+def own_address(client: Client, member: str) -> str:
+    """Return this server's configured address, or else the one from which it reaches the member at host:port."""
+    config = client.request("GET", "/1.0")["config"]
+    configured: str = config.get(CLUSTER_ADDRESS) or config.get(ADDRESS, "")
+    if configured and not is_wildcard(with_port(configured)):
+        return with_port(configured)
+    try:
+        with socket.create_connection(_split(member), _CONNECT_TIMEOUT) as connection:
+            host = connection.getsockname()[0]
+    except OSError as error:
+        raise ApiError(f"cannot connect to {member}: {error}") from error
+    host = f"[{host}]" if ":" in host else host
+    return with_port(host, _split(with_port(configured))[1]) if configured else with_port(host)
+
+
+def fetch_certificate(address: str) -> str:
+    """Return the PEM certificate presented by the server at host:port."""
+    try:
+        return ssl.get_server_certificate(_split(address), timeout=_CONNECT_TIMEOUT)
+    except (OSError, ValueError) as error:
+        raise ApiError(f"cannot connect to {address}: {error}") from error
+
+
+def confirm_certificate(certificate: str, expected: str | None) -> None:
+    """Verify a certificate against the expected fingerprint, or prompt the user if none is given."""
+    presented = fingerprint_of_pem(certificate)
+    if expected is None:
+        click.confirm(f"Is {presented} the fingerprint of the cluster's certificate?", abort=True)
+    elif expected.lower().replace(":", "") != presented:
+        raise ApiError(f"the server presented certificate {presented}, expected {expected}: is this the right address?")
+
+
+def _split(address: str) -> tuple[str, int]:
+    host, _colon, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
