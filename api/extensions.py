@@ -307,6 +307,7 @@ ADDITIONAL = (
     Extension("clustering_groups", "full"),
     Extension("cluster_join_token_expiry", "full"),
     Extension("cluster_member_state", "full"),
+    Extension("network_leases_location", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -354,6 +354,7 @@ def _host_followers(parts: Services) -> tuple[RaftTask, ...]:
         parts.storage.streams.move_cache.expire,
         parts.networks.finalize_abandoned,
         parts.networks.sync_static_leases,
+        parts.networks.fan_names.run,
         partial(parts.networks.repairs.run, parts.containers.runner),
     )
 

@@ -162,9 +162,12 @@ async def delete_network(request: ApiRequest) -> Response:
     response=list[Lease],
 )
 async def list_leases(request: ApiRequest) -> Response:
-    """List a network's gateway addresses and DHCP leases: static ones of all members, dynamic ones of this one."""
+    """List a network's gateway addresses and the DHCP leases of all reachable members."""
     await request.view()
-    return sync(request.services.networks.leases(_name(request), request.project))
+    networks = request.services.networks
+    if request.caller.member is not None:
+        return sync(networks.leases(_name(request), request.project))
+    return sync(await networks.cluster_leases(_name(request), request.project))
 
 
 @blueprint.api_route(

@@ -77,12 +77,13 @@ class NetworkState(msgspec.Struct):
 
 
 class Lease(msgspec.Struct):
-    """A DHCP lease. `type` is static, dynamic or gateway."""
+    """A DHCP lease. `type` is static, dynamic or gateway. `location` is its member, or "" for a gateway."""
 
     hostname: str
     hwaddr: str
     address: str
     type: str
+    location: str
 
 
 class NetworkAclPut(msgspec.Struct):

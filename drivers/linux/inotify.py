@@ -12,6 +12,7 @@ from typing import Self
 import trio
 
 _CREATE, _DELETE, _MOVED, _SELF, _ONLY_DIRECTORIES = 0x100, 0x200, 0x0C0, 0xC00, 0x01000000
+_MODIFY = 0x002
 _BUFFER = 65536
 _POLL_INTERVAL = 5.0
 """Polling interval in seconds when inotify is unavailable."""
@@ -23,9 +24,13 @@ class DirectoryWatch:
 
     Falls back to polling every few seconds if inotify is unavailable, because a container can exhaust the host's
     inotify limits.
+
+    Args:
+        writes: Also report writes to the files in the directories.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, writes: bool = False) -> None:
+        self._mask = _CREATE | _DELETE | _MOVED | _SELF | _ONLY_DIRECTORIES | (_MODIFY if writes else 0)
         self._descriptor = _libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         self._is_polling = self._descriptor < 0
 
@@ -35,9 +40,8 @@ class DirectoryWatch:
             self._is_polling |= not self._watch_parent(path)
 
     def _watch_parent(self, path: Path) -> bool:
-        mask = _CREATE | _DELETE | _MOVED | _SELF | _ONLY_DIRECTORIES
         for parent in path.parents:
-            if _libc.inotify_add_watch(self._descriptor, os.fsencode(parent), mask) >= 0:
+            if _libc.inotify_add_watch(self._descriptor, os.fsencode(parent), self._mask) >= 0:
                 return True
             # The directory exists, so watching its parent would not help.
             if ctypes.get_errno() not in (errno.ENOENT, errno.ENOTDIR):

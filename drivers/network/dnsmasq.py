@@ -17,6 +17,7 @@ from lxdnode.drivers.config import is_false, is_true, split_list
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import process
 from lxdnode.drivers.network.addresses import ranges
+from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK, is_set
 
 _USERS = ("lxd", "nobody")
@@ -25,6 +26,8 @@ _LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
 root-only directory, with a symlink at the usual path. Earlier versions put the file itself there.
 """
 _SESSION = "private/dnsmasq.session"
+_REMOTE_NAMES = "dnsmasq.remote"
+"""Hosts file with the containers that other members have on a fan network."""
 _MAX_PID_DIGITS = 8
 """Maximum digits to read: enough for any PID, and too few to overflow a system call argument."""
 _ACL_VERSION, _OWNER, _USER, _GROUP, _MASK, _OTHERS = 2, 0x1, 0x2, 0x4, 0x10, 0x20
@@ -175,7 +178,7 @@ def command_line(network: str, directory: Path, config: Mapping[str, str]) -> li
     return [
         "dnsmasq", "--strict-order", "--bind-interfaces", f"--pid-file={directory / _PID_FILE}",
         "--except-interface=lo", "--no-ping", f"--interface={network}", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra",
-        *_ipv4(directory, config), *_ipv6(network, directory, config), *_dns(config),
+        *_ipv4(directory, config), *_ipv6(network, directory, config), *_dns(directory, config),
         f"--conf-file={directory / 'dnsmasq.raw'}", "-u", user,
     ]  # fmt: skip
 
@@ -228,11 +231,12 @@ def _dhcp_options(directory: Path) -> tuple[str, ...]:
     )
 
 
-def _dns(config: Mapping[str, str]) -> tuple[str, ...]:
+def _dns(directory: Path, config: Mapping[str, str]) -> tuple[str, ...]:
     if config.get("dns.mode") == "none":
         return ()
     domain = NETWORK.value(config, "dns.domain")
-    return ("-s", domain, "-S", f"/{domain}/")
+    remote = [f"--addn-hosts={directory / _REMOTE_NAMES}"] if is_fan(config) else []
+    return ("-s", domain, "-S", f"/{domain}/", *remote)
 
 
 def _users() -> dict[str, int]:
@@ -266,6 +270,24 @@ def write_hosts(
         if present.get(name) != line:
             (subdirectory / name).write_text(line)
             (subdirectory / name).chmod(0o644)
+    if (proc := _open(directory)) is not None:
+        proc.signal(signal.SIGHUP)
+
+
+def write_remote_names(directory: Path, config: Mapping[str, str], names: Iterable[tuple[str, str]]) -> None:
+    """Replace the (address, host name) pairs of other members' containers, and make a running dnsmasq reload them.
+
+    Only fully qualified names are written. dnsmasq would take the address of a short name for a static lease, and give
+    a container that has just arrived the address that it had on its previous member.
+    """
+    domain, path = NETWORK.value(config, "dns.domain"), directory / _REMOTE_NAMES
+    wanted = "".join(f"{address} {name}.{domain}\n" for address, name in sorted(names))
+    if path.exists() and path.read_text() == wanted:
+        return
+    temporary = path.with_suffix(".new")
+    temporary.write_text(wanted)
+    temporary.chmod(0o644)
+    temporary.replace(path)
     if (proc := _open(directory)) is not None:
         proc.signal(signal.SIGHUP)
 

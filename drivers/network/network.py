@@ -157,6 +157,10 @@ class Network:
         if dnsmasq.is_needed(self.effective_config):
             dnsmasq.write_hosts(self.directory, self.effective_config, hosts, before)
 
+    def write_remote_names(self, names: Iterable[tuple[str, str]]) -> None:
+        """Replace the (address, host name) pairs of the containers that other members have on this fan."""
+        dnsmasq.write_remote_names(self.directory, self.effective_config, names)
+
     def dhcp_server(self) -> DhcpServer:
         """Return the configuration and current leases of the network's DHCP server. Blocks."""
         has_leases = (self.directory / "dnsmasq.leases").exists()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import chain
+from urllib.parse import quote
 
 import msgspec
 import structlog
@@ -25,14 +26,16 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, pause_between_scans
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand, find_qualified, pause_between_scans
+from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, used_by
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, NOUN, Network, find_bridge
+from lxdnode.node.networks.fan_names import FanNames
+from lxdnode.node.networks.records import FAN_LEASES, FORWARDS, NETWORKS, NOUN, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import qualify, split_qualified
+from lxdnode.node.projects.records import qualify, split_qualified, with_project
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -59,6 +62,7 @@ class Networks(ResourceReconciler[Network]):
         """Returns the addresses in use by running containers. Set by the container runner, which is created later."""
         self._dnsmasq_lock = trio.Lock()
         self.repairs = NetworkRepairer(node, self._running, self._dnsmasq_lock, self._repair)
+        self.fan_names = FanNames(node, self._running, self._hosts, self._dnsmasq_lock)
 
     # Host state
 
@@ -79,6 +83,7 @@ class Networks(ResourceReconciler[Network]):
         if before is not None and before.policy.forwarded:
             await trio.to_thread.run_sync(_close_removed_forwards, before.policy, bridge.policy)
         self.repairs.request_check()
+        self.fan_names.request_update()
         return part.config
 
     def _policy(self, record: Network) -> Policy:
@@ -93,9 +98,11 @@ class Networks(ResourceReconciler[Network]):
         )
 
     def remove_member(self, tx: Tx, number: int) -> None:
-        """Delete a removed member's state and forwards from every network."""
+        """Delete a removed member's state, forwards and leases from every network."""
         for id, _network in tx.all(NETWORKS):
             forwards.delete_all(tx, id, number)
+        if tx.get(FAN_LEASES, str(number)) is not None:
+            tx.delete(FAN_LEASES, str(number))
         super().remove_member(tx, number)
 
     async def _check_new_parent(self, record: Network) -> None:
@@ -164,6 +171,7 @@ class Networks(ResourceReconciler[Network]):
                 logger.warning("failed to write static DHCP leases", network=name, error=str(error))
             else:
                 self._hosts[name] = hosts
+                self.fan_names.request_update()
 
     def _displaced(self, bridge: Bridge, hosts: list[StaticLease]) -> set[str]:
         """Return the MAC addresses of stopped containers whose lease is for another container's static address.
@@ -256,6 +264,26 @@ class Networks(ResourceReconciler[Network]):
             self._running.pop(name, None)
         await self.await_changed(id)
 
+    async def cluster_leases(self, name: str, project: str) -> list[dict[str, str]]:
+        """Return a project's DHCP leases as `leases` does, followed by the dynamic ones of other reachable members."""
+        local, view = self.leases(name, project), self._node.store.view()
+        path = with_project(f"/1.0/networks/{quote(name, safe='')}/leases", project)
+        remote: dict[int, list[dict[str, str]]] = {}
+
+        async def query(member: int) -> None:
+            try:
+                listed = (await self._node.peers.query(member, path)).metadata()
+            except NodeError as error:
+                logger.debug("no leases from a member", member=member, error=str(error))
+                return
+            location = {"location": name_of(view, member)}  # Older versions do not send it.
+            remote[member] = [lease | location for lease in listed if lease["type"] == "dynamic"]
+
+        async with trio.open_nursery() as nursery:
+            for member in self._node.members.reachable() - {self._node.member}:
+                nursery.start_soon(query, member)
+        return [*local, *chain.from_iterable(remote[member] for member in sorted(remote))]
+
     def leases(self, name: str, project: str = DEFAULT_PROJECT) -> list[dict[str, str]]:
         """Return a project's DHCP leases: the static leases of its containers, then the dynamic leases on this host.
 
@@ -285,7 +313,18 @@ class Networks(ResourceReconciler[Network]):
         gateways = [leases.Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
         all_leases = [*gateways, *static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
         own = (lease for lease in all_leases if projects.get(lease.hwaddr, DEFAULT_PROJECT) == project)
-        return [asdict(lease) | {"hostname": lease.hostname.removeprefix(qualify(project, ""))} for lease in own]
+        prefix = qualify(project, "")
+        return [
+            asdict(lease) | {"hostname": lease.hostname.removeprefix(prefix), "location": self._location(view, lease)}
+            for lease in own
+        ]
+
+    def _location(self, view: View, lease: leases.Lease) -> str:
+        """Return the name of the member that a lease belongs to, or "" for a gateway address, which all have."""
+        if lease.type == "gateway":
+            return ""
+        id = find_qualified(view, lease.hostname) if lease.type == "static" else None
+        return name_of(view, expand(view, id).container.member if id else self._node.member)
 
 
 def _close_removed_forwards(before: Policy, after: Policy) -> None:

@@ -54,6 +54,20 @@ class Forward(Record, frozen=True):
         return forwards.Forward(self.listen_address, self.config.get(forwards.DEFAULT_TARGET, ""), self.ports)
 
 
+class FanLease(Record, frozen=True):
+    """A DHCP lease on a fan network: the ID of its container, and the host name in the lease file."""
+
+    container: str
+    hostname: str
+
+
+class FanLeases(Record, frozen=True):
+    """Database record of the leases that a member's containers have on the fan network, keyed by member ID."""
+
+    by_address: dict[str, FanLease] = {}
+
+
+FAN_LEASES = Table("fan_leases", FanLeases)
 ACLS = Table("network_acls", Acl, "network_acl")
 FORWARDS = Table("network_forwards", Forward)
 POLICY_SCHEMA_VERSION = 3
