@@ -40,6 +40,7 @@ from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
+from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import ContainerManager
@@ -212,6 +213,7 @@ class _Daemon:
             images=images,
             downloads=downloads,
             updates=ImageUpdater(node, images, downloads),
+            image_replicator=ImageReplicator(node, images),
             storage=storage,
             networks=networks,
             containers=containers,
@@ -345,6 +347,7 @@ def _host_followers(parts: Services) -> tuple[RaftTask, ...]:
         ReconcileLoop([reconciler for resource in resources for reconciler in resource.reconcilers()]).run,
         partial(parts.storage.usage_monitor.watch, parts.node.ready),
         parts.updates.run,
+        parts.image_replicator.run,
         parts.storage.finalize_abandoned,
         parts.storage.volumes.snapshots.expire,
         parts.storage.backups.expire,

@@ -11,6 +11,7 @@ from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
+from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances.manager import ContainerManager
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.manager import Networks
@@ -38,6 +39,7 @@ class Services:
     images: Images
     downloads: Downloads
     updates: ImageUpdater
+    image_replicator: ImageReplicator
     storage: Storage
     networks: Networks
     containers: ContainerManager

@@ -143,6 +143,7 @@ def _import(
             if isinstance(wanted, Invalid):
                 raise wanted
             fingerprint, size = await request.services.images.import_upload(incoming, wanted, requestor)
+        await request.services.image_replicator.wait_for_copies(fingerprint)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)} | secret)
 
     return request.node.operations.create(
@@ -221,6 +222,7 @@ def _download(request: ApiRequest, body: ImagesPost) -> Operation:
             properties=body.properties,
             aliases=_aliases(body),
         )
+        await request.services.image_replicator.wait_for_copies(fingerprint)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
     return request.node.operations.create(
@@ -273,6 +275,7 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
             fingerprint, size = await publish(
                 request.node, request.services.storage, request.services.images, requested, wanted, incoming, requestor
             )
+        await request.services.image_replicator.wait_for_copies(fingerprint)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
     return request.node.operations.create(
@@ -335,10 +338,11 @@ async def patch_image(request: ApiRequest) -> Response:
 async def delete_image(request: ApiRequest) -> Response:
     """Delete an image, its aliases, and its files on every member."""
     given, requestor = request.arguments["fingerprint"], request.caller.author
-    image_db.find(await request.view(), _project(request), given)
+    fingerprint, _record = image_db.find(await request.view(), _project(request), given)
 
     async def run(_operation: Operation) -> None:
         await request.services.images.delete(_project(request), given, requestor)
+        await request.services.image_replicator.wait_for_removal(fingerprint)
 
     resources = {"images": [_url(request, given)]}
     return operation(

@@ -40,6 +40,7 @@ def _in_thread(check: Callable[[Context], Iterable[Finding]]) -> Check:
 CHECKS: dict[str, Check] = {
     "members": cluster_checks.check_members,
     "clocks": cluster_checks.check_clocks,
+    "image-copies": cluster_checks.check_image_copies,
     "certificates": _in_thread(cluster_checks.check_certificates),
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,

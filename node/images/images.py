@@ -276,11 +276,16 @@ class Images:
                     ]
                 )
             )
-        await self._transact(
-            f"member:{self._node.member}",
-            "fetch image",
-            lambda tx: db.add_placement(tx, fingerprint, self._node.member),
-        )
+        try:
+            await self._transact(
+                f"member:{self._node.member}",
+                "fetch image",
+                lambda tx: db.add_placement(tx, fingerprint, self._node.member),
+            )
+        except NotFound:  # It was deleted during the fetch.
+            remove(self.directory, fingerprint)
+            self._node.local_state.delete(_INTENTS, fingerprint)
+            raise
         self._node.local_state.delete(_INTENTS, fingerprint)
         return image_files
 

@@ -66,12 +66,20 @@ def _standbys(value: str) -> None:
 
 
 @accepts("integer")
+def _image_copies(value: str) -> None:
+    _integer(value)
+    if value and int(value) < 1 and int(value) != -1:
+        raise ValueError("Invalid value for image replica count: use at least 1, or -1 for all members")
+
+
+@accepts("integer")
 def _seconds(value: str) -> None:
     _integer(value)
     if value and int(value) <= 0:
         raise ValueError("value must be greater than '0'")
 
 
+IMAGE_COPIES = "cluster.images_minimal_replica"
 DEFAULT_ARCHITECTURE = "images.default_architecture"
 DAEMON_STORAGE = {"storage.backups_volume": "backups", "storage.images_volume": "images"}
 """The keys that name a volume for a subdirectory of the state directory."""
@@ -204,6 +212,14 @@ SERVER_KEYS = Table(
             live=True,
             member=True,
             doc="host[:port] for cluster traffic, if different from core.https_address",
+        ),
+        Key(
+            IMAGE_COPIES,
+            _image_copies,
+            "3",
+            live=True,
+            extension="clustering_image_replication",
+            doc="Number of members that keep a copy of each image; -1 means all",
         ),
         Key(
             "cluster.join_token_expiry",
@@ -413,6 +429,7 @@ METRICS_AUTHENTICATION = "core.metrics_authentication"
 EXTRA_KEYS = frozenset(
     {
         "cluster.max_standby",
+        IMAGE_COPIES,
         JOIN_TOKEN_EXPIRY,
         DEFAULT_ARCHITECTURE,
         METRICS_AUTHENTICATION,

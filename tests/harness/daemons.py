@@ -18,6 +18,7 @@ from typing import Any, ClassVar
 from tests.harness.fork_server import ForkedProcess, ForkServers
 from tests.harness.namespaces import Host, Switch, run
 
+IMAGE_COPIES = "cluster.images_minimal_replica"
 PASSWORD = "lxd-node demo"
 LXD_NODE = Path(sys.executable).with_name("lxd-node")
 TIMEOUT_FACTOR = float(os.environ.get("TEST_PATIENCE", "1"))
@@ -266,9 +267,15 @@ class Daemon:
         return done
 
     def bootstrap(self, **preseed: Any) -> None:
-        """Bootstrap a cluster on this server, with extra preseed sections such as `storage_pools=[...]`."""
+        """Bootstrap a cluster on this server, with extra preseed sections such as `storage_pools=[...]`.
+
+        Images are not replicated, which saves time and lets tests decide which members have an image.
+        """
+        config = {"core.https_address": self.address, "core.trust_password": PASSWORD}
+        if "clustering_image_replication" in self.get("/1.0")["api_extensions"]:  # It may be an older release.
+            config[IMAGE_COPIES] = "1"
         wanted = {
-            "config": {"core.https_address": self.address, "core.trust_password": PASSWORD},
+            "config": config,
             "cluster": {"enabled": True, "server_name": self.name},
             **preseed,
         }

@@ -1,0 +1,135 @@
+"""Keep each image on `cluster.images_minimal_replica` members (doc/clustering.md, "Images").
+
+There is no coordinator. Every member computes the same choice of members from the database and the heartbeats, and
+fetches the images for which it is chosen. If two members briefly disagree, the result is a surplus copy, which is kept.
+"""
+
+import hashlib
+import math
+from collections.abc import Callable
+
+import structlog
+import trio
+
+from lxdnode.node.errors import error_message
+from lxdnode.node.images import db
+from lxdnode.node.images.images import Images
+from lxdnode.node.images.records import IMAGES, PLACEMENTS
+from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
+from lxdnode.node.settings.keys import IMAGE_COPIES
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+_SCHEMA_VERSION = 4
+"""Members that support only earlier schema versions do not replicate images."""
+_WAIT = 5.0
+"""Seconds that an import or deletion waits for the other members. They continue afterwards."""
+_FIRST_RETRY, _LAST_RETRY = 2.0, 300.0
+_TRIGGERS = (IMAGES.name, PLACEMENTS.name, MEMBERS.name, MEMBER_SETTINGS.name, SETTINGS.name)
+
+
+class Shortfall:
+    """Computes which members should fetch an image, from the state of the cluster at one moment."""
+
+    def __init__(self, node: Node, view: View) -> None:
+        self._view = view
+        online = [member for member in node.members.online() if not is_witness(view, member.number)]
+        self._online = {member.number for member in online}
+        self._able = {member.number for member in online if member.supported_schema_version >= _SCHEMA_VERSION}
+        copies = node.settings.number(IMAGE_COPIES)
+        self._copies = len(online) if copies < 0 else copies
+
+    def members(self, fingerprint: str) -> list[int]:
+        """Return the IDs of the members that should fetch an image. There are none if no online member can supply it.
+
+        A failure domain with fewer copies comes first, and an evacuated member last. The hash spreads the images.
+        """
+        view, chosen = self._view, list[int]()
+        holders = self._online.intersection(db.member_ids(view, fingerprint))
+
+        def rank(number: int) -> tuple[bool, int, bytes]:
+            settings = settings_of(view, number)
+            domains = [settings_of(view, other).failure_domain for other in holders]
+            tiebreaker = hashlib.sha256(f"{fingerprint} {number}".encode()).digest()
+            return settings.evacuated, domains.count(settings.failure_domain), tiebreaker
+
+        while 0 < len(holders) < self._copies and self._able - holders and not db.is_deleted(view, fingerprint):
+            chosen.append(min(self._able - holders, key=rank))
+            holders.add(chosen[-1])
+        return chosen
+
+
+class ImageReplicator:
+    """Fetches the images of which this member should have a copy."""
+
+    def __init__(self, node: Node, images: Images) -> None:
+        self._node = node
+        self._images = images
+        self._wakeup = trio.Event()
+
+    async def run(self, raft: RaftNode) -> None:
+        """Fetch images whenever they, the members or the settings change, until cancelled."""
+        await self._node.ready.wait()
+        async with trio.open_nursery() as nursery, raft.watch(*_TRIGGERS) as changes:
+            nursery.start_soon(self._fetch_when_needed)
+            async for _ in changes:
+                self._wakeup.set()
+
+    async def _fetch_when_needed(self) -> None:
+        delay = _FIRST_RETRY
+        while True:
+            self._wakeup, online = trio.Event(), self._online()
+            is_complete = await self._fetch_missing()
+            with trio.move_on_after(math.inf if is_complete else delay):
+                await self._wait_for_change(online)
+            delay = _FIRST_RETRY if is_complete else min(2 * delay, _LAST_RETRY)
+
+    def _online(self) -> set[int]:
+        return {member.number for member in self._node.members.online()}
+
+    async def _wait_for_change(self, online: set[int]) -> None:
+        """Wait until the database changes, or until the members that are online differ from `online`.
+
+        Missing heartbeats cause no event, so this wakes at the earliest time at which a member could count as offline.
+        """
+        while not self._wakeup.is_set() and self._online() == online:
+            ages = self._node.log.liveness()
+            oldest = max((ages.get(number, 0.0) for number in online), default=0.0)
+            with trio.move_on_after(max(self._node.settings.number("cluster.offline_threshold") - oldest, 1.0)):
+                await self._wakeup.wait()
+
+    async def _fetch_missing(self) -> bool:
+        """Fetch the images for which this member is chosen, and return whether all fetches succeeded."""
+        is_complete, view = True, self._node.store.view()
+        shortfall = Shortfall(self._node, view)
+        for fingerprint in db.all_fingerprints(view):
+            if self._node.member not in shortfall.members(fingerprint):
+                await trio.lowlevel.checkpoint()
+                continue
+            try:
+                await self._images.ensure_local(fingerprint)
+            except Exception as error:  # No failure may stop the daemon, or the replication of other images.
+                if db.projects_with(self._node.store.view(), fingerprint):
+                    logger.warning("failed to replicate image", fingerprint=fingerprint, error=error_message(error))
+                    is_complete = False
+            shortfall = Shortfall(self._node, self._node.store.view())
+        return is_complete
+
+    async def wait_for_copies(self, fingerprint: str) -> None:
+        """Wait a few seconds at most until the reachable members that should have a new image have fetched it."""
+        await self._wait_for_members(lambda view: Shortfall(self._node, view).members(fingerprint))
+
+    async def wait_for_removal(self, fingerprint: str) -> None:
+        """Wait a few seconds at most until the reachable members have removed the files of a deleted image."""
+        await self._wait_for_members(
+            lambda view: db.member_ids(view, fingerprint) if db.is_deleted(view, fingerprint) else []
+        )
+
+    async def _wait_for_members(self, pending: Callable[[View], list[int]]) -> None:
+        with trio.move_on_after(_WAIT):
+            async with self._node.log.watch(*_TRIGGERS) as changes:
+                while self._node.members.reachable().intersection(pending(self._node.store.view())):
+                    await anext(changes)
