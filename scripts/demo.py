@@ -92,7 +92,7 @@ def _form(members: list[Daemon]) -> None:
             {
                 "name": "lxdbr0",
                 "type": "bridge",
-                "config": {"ipv4.address": "10.95.0.1/24", "ipv4.nat": "true", "ipv6.address": "none"},
+                "config": {"bridge.mode": "fan", "fan.underlay_subnet": f"{NETWORK}.0/24"},
             }
         ],
         profiles=[
@@ -135,6 +135,7 @@ def _print_next_steps(members: list[Daemon], directory: Path) -> None:
     if first.host is not None:
         print(f"         LXD_DIR={first.directory} lxc config trust add --name me     prints a token for:")
         print(f"         {' '.join(first.host.enter)} lxc remote add demo TOKEN")
+        print(f"         LXD_DIR={first.directory} lxc exec demo1 -- ping demo2.lxd")
         print(f"         LXD_DIR={members[1].directory} lxc list     the same through another member")
     print(f"Stop:    scripts/run --stop{option}")
 

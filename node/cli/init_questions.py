@@ -11,6 +11,7 @@ from typing import Any
 import click
 import yaml
 
+from lxdnode.drivers.network import fan
 from lxdnode.node.cli import installed_lxd
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.join import confirm_certificate, decode_token, fetch_certificate
@@ -41,7 +42,8 @@ def ask(client: Client) -> Preseed:
     if "server_address" not in preseed.get("cluster", {}):  # A joining server gets everything else from its cluster.
         devices = _ask_storage(client, preseed)
         config |= _ask_maas()
-        devices |= _ask_network(client, preseed)
+        fan_nic = _ask_fan(client, preseed) if "cluster" in preseed else {}
+        devices |= fan_nic or _ask_network(client, preseed)
         preseed["profiles"] = [{"name": "default", "devices": devices}]
         if not is_member and "cluster" not in preseed:
             config |= _ask_https()
@@ -170,6 +172,36 @@ def _ask_maas() -> _Config:
         "maas.api.url": click.prompt("URL of your MAAS server (such as http://192.0.2.1:5240/MAAS)"),
         "maas.api.key": click.prompt("API key for your MAAS server"),
     }
+
+
+def _ask_fan(client: Client, preseed: Preseed) -> dict[str, _Config]:
+    """Add a fan network to a new cluster's preseed if the user wants one, and return the default profile's devices."""
+    try:
+        underlay = ipaddress.IPv4Interface(preseed["config"]["core.https_address"].rpartition(":")[0] + "/24").network
+    except ValueError:  # The member's address is a DNS name or an IPv6 address.
+        underlay = None
+    question = (
+        "Would you like to create a fan network, on which the containers of all members reach each other by name?"
+    )
+    if not click.confirm(question, default=underlay is not None):
+        return {}
+    networks = [network["name"] for network in client.request("GET", "/1.0/networks?recursion=1")]
+    name = click.prompt("What should the fan network be called?", default="lxdfan0", value_proc=_unused_name(networks))
+    subnet = click.prompt(
+        "Which /24 or /16 IPv4 subnet contains the addresses of all members?",
+        default=str(underlay) if underlay else None,
+        value_proc=_underlay_subnet,
+    )
+    config = {"bridge.mode": "fan", "fan.underlay_subnet": subnet}
+    preseed["networks"] = [{"name": name, "type": "bridge", "config": config}]
+    return {"eth0": {"type": "nic", "network": name, "name": "eth0"}}
+
+
+def _underlay_subnet(value: str) -> str:
+    try:
+        return str(fan.from_config({"fan.underlay_subnet": value}).underlay)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def _ask_network(client: Client, preseed: Preseed) -> dict[str, _Config]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Daemon
+from tests.harness.daemons import Daemon, scaled_timeout, within
 
 pytestmark = pytest.mark.slow
 
@@ -48,6 +48,8 @@ def test_stop_leaves_another_demo_running(directory: Path) -> None:
         demo(other, "--stop")
         assert namespace.exists()
         assert Daemon(running / "m1").lxc("exec", "demo2", "hostname").stdout == b"demo2\n"
+        ping = ("exec", "demo1", "--", "ping", "-c", "1", "-w", "5", "demo2.lxd")
+        within(scaled_timeout(20), "demo1 reaches demo2 by name", lambda: Daemon(running / "m1").lxc(*ping))
     finally:
         demo(running, "--stop")
     assert not namespace.exists()

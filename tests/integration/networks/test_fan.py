@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
@@ -25,6 +25,7 @@ def fan(cluster: Cluster) -> Iterator[None]:
 
 
 @pytest.mark.extension("network")
+@pytest.mark.extension("network_leases_location")
 def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, cluster_fingerprint: str) -> None:
     devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "fan0", "name": "eth0"}}
     names = ("here", "beside", "there")
@@ -44,7 +45,51 @@ def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, clu
         cluster[3].lxc("exec", "-T", name, "--", "ping", "-c", "2", "-w", "5", target)
     cluster[3].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", host_of(cluster[3]).address)
     assert cluster[1].get(f"{NETWORKS}/fan0/state")["mtu"] == 1450
+    leases = cluster[3].get(f"{NETWORKS}/fan0/leases")
+    expected = {(name, result[name], member) for name, member in zip(names, ("m1", "m1", "m2"), strict=True)}
+    assert {(one["hostname"], one["address"], one["location"]) for one in leases} == expected
+    _check_names(cluster, result)
     cluster[3].lxc("delete", "--force", *names)
+    within(scaled_timeout(10), "the names are gone", lambda: not _remote_names(cluster[3]))
+
+
+def _remote_names(member: Daemon) -> str:
+    return (member.directory / "networks/fan0/dnsmasq.remote").read_text()
+
+
+def _check_names(cluster: Cluster, addresses: dict[str, str]) -> None:
+    """Check that names resolve across members, without the daemon of the name's member, and after a move."""
+
+    def resolves(client: str, query: str, expected: str) -> None:
+        command = ("exec", "-T", client, "--", "nslookup", query)
+        within(
+            scaled_timeout(15),
+            f"{query} resolves to {expected} in {client}",
+            lambda: expected in cluster[1].lxc(*command, check=False).stdout.decode(),
+        )
+
+    resolves("there", "here.lxd", addresses["here"])
+    resolves("here", addresses["there"], "there.lxd")
+    cluster[1].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", "there")
+    cluster[1].lxc("stop", "--force", "beside")
+    cluster[1].lxc("move", "beside", "--target", "m3")
+    cluster[1].lxc("start", "beside")
+    for client in ("here", "there"):
+        resolves(client, "beside.lxd", "240.3.0.")
+    within(
+        scaled_timeout(10),
+        "the old lease is released",
+        lambda: (
+            [one["location"] for one in cluster[1].get(f"{NETWORKS}/fan0/leases") if one["hostname"] == "beside"]
+            == ["m3"]
+        ),
+    )
+    cluster[2].kill()
+    try:
+        resolves("here", "there.lxd", addresses["there"])
+        cluster[1].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", "beside.lxd")
+    finally:
+        cluster[2].start().wait_ready()
 
 
 def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) -> None:
