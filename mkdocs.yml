@@ -38,6 +38,7 @@ nav:
   - Operating:
       - monitoring.md
       - troubleshooting.md
+      - maintenance.md
       - upgrades.md
       - events.md
       - recovery.md

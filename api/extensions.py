@@ -308,6 +308,10 @@ ADDITIONAL = (
     Extension("cluster_join_token_expiry", "full"),
     Extension("cluster_member_state", "full"),
     Extension("network_leases_location", "full"),
+    Extension("clustering_image_replication", "full"),
+    Extension("clustering_evacuation", "full"),
+    Extension("clustering_evacuation_live", "full"),
+    Extension("cluster_migration_inconsistent_copy", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -4,6 +4,7 @@ from lxdnode.api.route import Route
 from lxdnode.api.routes import (
     certificates,
     cluster,
+    cluster_evacuation,
     cluster_groups,
     events,
     image_aliases,
@@ -60,6 +61,7 @@ BLUEPRINTS = (
     storage_volume_snapshots.blueprint,
     storage_volumes.blueprint,
     cluster.blueprint,
+    cluster_evacuation.blueprint,
     cluster_groups.blueprint,
     warnings.blueprint,
     internal.blueprint,

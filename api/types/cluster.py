@@ -89,6 +89,13 @@ class ClusterMember(msgspec.Struct):
     clock_skew: float | None
 
 
+class MemberStatePost(msgspec.Struct):
+    """Request body to evacuate or restore a member. `mode` overrides `cluster.evacuate` of all containers."""
+
+    action: str = ""
+    mode: str = ""
+
+
 class SystemInfo(msgspec.Struct):
     """The load of a member's host. `uptime` is in seconds, and memory in bytes."""
 

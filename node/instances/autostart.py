@@ -10,10 +10,10 @@ import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.instance import RunningInstance
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -45,12 +45,15 @@ class Autostart:
     async def start_containers(self, chosen: Callable[[str], bool]) -> None:
         """Start this member's autostart containers in `boot.autostart.priority` order.
 
-        Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped.
+        Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped. An
+        evacuated member starts nothing.
 
         Args:
             chosen: Called with a container ID. Returns whether to consider that container.
         """
         lifecycle, view = self._containers, self._node.store.view()
+        if settings_of(view, self._node.member).evacuated:
+            return
         local = [id for id, container in view.all(CONTAINERS) if container.member == self._node.member and chosen(id)]
         due = [
             instance
@@ -61,13 +64,13 @@ class Autostart:
         ]
         self._queued.update(instance.id for instance in due)
         for instance in sorted(
-            due, key=lambda instance: (-_int_config(instance, "boot.autostart.priority"), instance.qualified_name)
+            due, key=lambda instance: (-int_config(instance, "boot.autostart.priority"), instance.qualified_name)
         ):
             ended = trio.Event()
             lifecycle.runner.start_task(self._start, instance, ended)
             with trio.move_on_after(_START_TIMEOUT):
                 await ended.wait()
-            await trio.sleep(max(_int_config(instance, "boot.autostart.delay"), 0))
+            await trio.sleep(max(int_config(instance, "boot.autostart.delay"), 0))
 
     async def _start(self, instance: Expanded, ended: trio.Event) -> None:
         try:
@@ -98,7 +101,7 @@ class Autostart:
         starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]
         for id in [id for id in {*self._containers.runner.all(), *starting} if view.get(CONTAINERS, id) is not None]:
             instance = expand(view, id)
-            groups.setdefault(_int_config(instance, "boot.stop.priority"), []).append(instance)
+            groups.setdefault(int_config(instance, "boot.stop.priority"), []).append(instance)
         for _, group in sorted(groups.items(), reverse=True):
             async with trio.open_nursery() as nursery:
                 for instance in group:
@@ -132,17 +135,7 @@ class Autostart:
             return
         live.busy = True
         power = "FROZEN" if live.is_frozen else "RUNNING"
-        try:
-            await lifecycle.shut_down(
-                instance.id,
-                live,
-                max(_int_config(instance, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0),
-            )
-            event = "instance-shutdown"
-        except NodeError:
-            await live.running.kill()
-            event = "instance-stopped"
-        await live.ended.wait()
+        event = await lifecycle.shut_down_or_kill(instance.id, live, shutdown_timeout(instance))
         await lifecycle.runner.reports.report(instance.id, STOPPED, event, power=power)
 
 
@@ -157,7 +150,13 @@ async def _shut_down(running: RunningInstance) -> None:
         logger.error("failed to stop container at host shutdown", container=running.name, error=str(error))
 
 
-def _int_config(instance: Expanded, key: str, default: int = 0) -> int:
+def shutdown_timeout(instance: Expanded) -> int:
+    """Return the seconds that a container gets to shut down when its host shuts down or is evacuated."""
+    return max(int_config(instance, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0)
+
+
+def int_config(instance: Expanded, key: str, default: int = 0) -> int:
+    """Return an integer key of a container's expanded configuration."""
     text = instance.config.get(key, "")
     return parse_integer(text) if text else default
 

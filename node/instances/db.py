@@ -483,6 +483,8 @@ def transition(
     new = msgspec.structs.replace(
         status, state=state, volatile=volatile_keys, last_used_at=last_used_at, stateful=has_state
     )
+    if used_at is not None or changed.get("last_state__power") == "STOPPED":
+        new = msgspec.structs.replace(new, stopped_for=0)
     if new != status:
         tx.put(STATUS, id, new)
     if event:

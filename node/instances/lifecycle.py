@@ -20,7 +20,7 @@ from lxdnode.node.instances import db, unsupported_keys
 from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.intents import check_no_pending_intent
 from lxdnode.node.instances.moves.inflight import Transfers
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.renames import Renames
 from lxdnode.node.instances.root_volume import RootVolumes, root_size
 from lxdnode.node.instances.running import preflight
@@ -28,6 +28,7 @@ from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.snapshots.db import batched_deletions
 from lxdnode.node.instances.source import ContainerSource, ImageSource, MigrationSource
+from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.projects.records import qualify
@@ -213,6 +214,7 @@ class Lifecycle:
         Args:
             stateful: Restore the checkpoint of a stateful stop. Otherwise the checkpoint is discarded.
         """
+        check_not_evacuated(self._node.store.view(), self._node.member)
         if (live := self.runner.live(id)) is not None and not live.running.alive:
             with trio.move_on_after(_LOCK_TIMEOUT):  # Clients already see it as stopped while its stop hooks run.
                 await live.ended.wait()
@@ -306,6 +308,28 @@ class Lifecycle:
         yield
         if live is not None or stateful:
             await self._start(id, stateful)
+
+    async def stop_temporarily(self, id: str, live: ContainerHandle, timeout: int) -> None:
+        """Shut down a container that is to be started again, and kill it if that takes more than `timeout` seconds.
+
+        The caller must hold the container's lock. The power state stays RUNNING, and an ephemeral container is kept.
+        """
+        live.busy = True
+        try:
+            event = await self.shut_down_or_kill(id, live, timeout)
+        finally:
+            live.busy = live.ended.is_set()
+        await self.runner.reports.report(id, STOPPED, event, power="RUNNING")
+
+    async def shut_down_or_kill(self, id: str, live: ContainerHandle, timeout: int) -> str:
+        """Shut down a container, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
+        try:
+            await self.shut_down(id, live, timeout)
+        except NodeError:
+            await live.running.kill()
+            await live.ended.wait()
+            return "instance-stopped"
+        return "instance-shutdown"
 
     async def freeze(self, id: str) -> None:
         """Freeze all processes of a running container."""
@@ -415,7 +439,10 @@ class Lifecycle:
                 del self._exited[id]
 
     async def _handle_exit(self, id: str, live: ContainerHandle) -> None:
-        name = live.running.name
+        name, status = live.running.name, self._node.store.view().get(STATUS, id)
+        if status and status.stopped_for and live.target != "reboot":  # An earlier daemon process began the shutdown.
+            await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+            return
         if live.target == "reboot":
             try:
                 await self.runner.start(id, "instance-restarted")

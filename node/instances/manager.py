@@ -11,6 +11,8 @@ from lxdnode.node.instances.autostart import Autostart
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.driver import InstanceDriver
+from lxdnode.node.instances.evacuation.manager import Evacuations
+from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.intents import MOVES, VOLUMES, containers_with_intents, drop_taken_over_intents
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migrations.manager import Migrations
@@ -54,6 +56,7 @@ class ContainerManager:
         self.runner.before_start = self.scheduler.before_start
         self.recovery_writer = RecoveryWriter(node, storage)
         self.moves = Moves(node, storage, self.lifecycle)
+        self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.moves))
         self.refreshes = Refreshes(node, storage, self.lifecycle)
         self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes)
 

@@ -102,6 +102,9 @@ class Status(Record, frozen=True):
         stateful: The container is stopped and its volume holds a CRIU checkpoint.
         allocations: Addresses allocated for IP filters, by device name.
         schedule: None while no snapshot schedule is active.
+        evacuated_from: ID of the member from which the container was evacuated, or 0.
+        stopped_for: ID of the member whose evacuation or restore is stopping the container and must start it again,
+            or 0. Any start, and a stop by a client, resets it.
     """
 
     state: str = STOPPED
@@ -110,6 +113,8 @@ class Status(Record, frozen=True):
     stateful: bool = False
     allocations: dict[str, Allocation] = {}
     schedule: ScheduleCursor | None = None
+    evacuated_from: int = 0
+    stopped_for: int = 0
 
 
 class Snapshot(Record, frozen=True):

@@ -16,7 +16,7 @@ from lxdnode.node.version import VERSION
 from lxdnode.raft.consensus.membership import VoterTraits, by_preference
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
-ONLINE, OFFLINE, BLOCKED = "Online", "Offline", "Blocked"
+ONLINE, OFFLINE, BLOCKED, EVACUATED = "Online", "Offline", "Blocked", "Evacuated"
 DATABASE_ROLES = DATABASE_LEADER, DATABASE, DATABASE_STANDBY = "database-leader", "database", "database-standby"
 REACHABLE_WITHIN = 2.0
 """A member counts as reachable if its last heartbeat was within this many seconds."""
@@ -142,7 +142,7 @@ def daemon_version(member: Member, reports: Mapping[int, bytes]) -> DaemonVersio
 def member_status(
     view: View, member: Member, version: DaemonVersion, ages: Mapping[int, float], threshold: float
 ) -> MemberStatus:
-    """Return a member's status: offline, blocked (its daemon is too old for the cluster) or online.
+    """Return a member's status: offline, blocked (its daemon is too old for the cluster), evacuated or online.
 
     For a member that has never been heard from, the age counts from this daemon's start.
     """
@@ -153,6 +153,8 @@ def member_status(
         return MemberStatus(
             BLOCKED, f"too old for this cluster: install {required_release(view, view.state.level)}", age
         )
+    if settings_of(view, member.number).evacuated:
+        return MemberStatus(EVACUATED, "Unavailable due to maintenance", age)
     return MemberStatus(ONLINE, "Fully operational", age)
 
 

@@ -18,7 +18,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.members import ONLINE, daemon_version, member_status
+from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
 from lxdnode.node.metrics import instances
 from lxdnode.node.metrics.exposition import Samples
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
@@ -144,7 +144,7 @@ class Metrics:
         threshold = node.settings.number("cluster.offline_threshold")
         for member in member_db.members(view):
             status = member_status(view, member, daemon_version(member, reports), ages, threshold).status
-            samples.add("lxd_node_member_online", status == ONLINE, member.name)
+            samples.add("lxd_node_member_online", status in (ONLINE, EVACUATED), member.name)
             if member.number in skews:
                 samples.add("lxd_node_member_clock_skew_seconds", skews[member.number], member.name)
 

@@ -21,6 +21,7 @@ from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.firewall import Policy
 from lxdnode.drivers.network.forwards import translations
+from lxdnode.drivers.network.leases import Lease
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
@@ -299,7 +300,7 @@ class Networks(ResourceReconciler[Network]):
         nics = [nic for nic in used_by.nics(view) if nic.parent == name and nic.type == "bridged"]
         projects = {nic.hwaddr: split_qualified(nic.container)[0] for nic in nics}
         static = [
-            leases.Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")
+            Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")
             for nic in nics
             for address in (nic.ipv4, nic.ipv6)
             if address
@@ -310,7 +311,7 @@ class Networks(ResourceReconciler[Network]):
             raise Invalid(str(error)) from None
         known = {(lease.hwaddr, lease.address) for lease in static}
         subnets = (record.config.get(f"ipv{version}.address", "") for version in (4, 6))
-        gateways = [leases.Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
+        gateways = [Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
         all_leases = [*gateways, *static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
         own = (lease for lease in all_leases if projects.get(lease.hwaddr, DEFAULT_PROJECT) == project)
         prefix = qualify(project, "")
@@ -319,7 +320,7 @@ class Networks(ResourceReconciler[Network]):
             for lease in own
         ]
 
-    def _location(self, view: View, lease: leases.Lease) -> str:
+    def _location(self, view: View, lease: Lease) -> str:
         """Return the name of the member that a lease belongs to, or "" for a gateway address, which all have."""
         if lease.type == "gateway":
             return ""

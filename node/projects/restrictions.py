@@ -150,7 +150,7 @@ KEY_RULES = {
     **_declare(
         _KeyRule(),
         """
-        boot.autostart boot.autostart.priority boot.stop.priority
+        boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate
         cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
@@ -173,7 +173,7 @@ KEY_RULES = {
         _KeyRule(),
         """
         volatile.apply_quota volatile.apply_template volatile.base_image volatile.cloud-init.instance-id
-        volatile.idmap.current
+        volatile.evacuate.origin volatile.idmap.current
         volatile.apply_nvram volatile.vsock_id volatile.*.apply_quota volatile.*.ceph_rbd volatile.*.driver
         volatile.*.uuid volatile.*.last_state.created volatile.*.last_state.mtu volatile.*.last_state.vf.id
         volatile.*.last_state.vf.parent volatile.*.last_state.vf.spoofcheck volatile.*.last_state.vf.vlan

@@ -32,16 +32,22 @@ def release(target: Path, commit: str = RELEASE) -> Path:
     return target
 
 
-def next_release(target: Path) -> Path:
-    """Copy the current source into `target` with a higher schema version, a new profile field and a new table."""
+def patch_release(target: Path) -> Path:
+    """Copy the current source into `target` with a higher version number and the same schema version."""
     for package in _PACKAGES:
         shutil.copytree(ROOT / package, target / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    _edit(target / "node/version.py", f'\nVERSION = "{VERSION}"\n', f'\nVERSION = "{NEXT_VERSION}"\n')
+    return target
+
+
+def next_release(target: Path) -> Path:
+    """Copy the current source into `target` with a higher schema version, a new profile field and a new table."""
+    patch_release(target)
     _edit(
         target / "raft/fsm/transaction.py",
         f"\nSCHEMA_VERSION = {SCHEMA_VERSION}\n",
         f"\nSCHEMA_VERSION = {NEXT_LEVEL}\n",
     )
-    _edit(target / "node/version.py", f'\nVERSION = "{VERSION}"\n', f'\nVERSION = "{NEXT_VERSION}"\n')
     _edit(
         target / "node/profiles/records.py",
         "    devices: dict[str, dict[str, str]] = {}\n",

@@ -31,7 +31,7 @@ def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_
     """Put a container into the `moving` phase for an operation, and reserve `name` if it is a new name.
 
     Args:
-        live: This is a live move, which cannot change the container's name.
+        live: The container may be running, in which case the move cannot change its name.
         is_abandoned: The container's member is offline, so the container is not treated as running.
     """
     container = _get(tx, id)

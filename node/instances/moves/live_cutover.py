@@ -19,12 +19,14 @@ from lxdnode.node.instances.running.handle import ContainerHandle
 logger = structlog.get_logger(__name__)
 
 
-def checkpoint_failure(name: str, cause: DriverError) -> DriverError:
-    """Build the error for a failed live migration checkpoint, which suggests a stateless copy or a stop."""
-    return DriverError(
-        f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
-        f'("lxc stop {name}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
-    )
+class CheckpointFailed(DriverError):
+    """CRIU cannot checkpoint a container for a live migration. The message suggests a stateless copy or a stop."""
+
+    def __init__(self, name: str, cause: DriverError) -> None:
+        super().__init__(
+            f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
+            f'("lxc stop {name}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
+        )
 
 
 def check_not_frozen(live: ContainerHandle) -> None:
@@ -64,7 +66,7 @@ async def live_cutover(
                 has_left = True
     except DriverError as error:
         if not is_written:
-            raise checkpoint_failure(instance.qualified_name, error) from None
+            raise CheckpointFailed(instance.qualified_name, error) from None
         if not has_left:
             raise
         logger.warning(

@@ -8,7 +8,7 @@ pool. This makes an interrupted move safe.
 """
 
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -22,7 +22,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.storage import fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
@@ -32,7 +32,7 @@ from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused,
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import live_sync
-from lxdnode.node.instances.moves.live_cutover import check_not_frozen, checkpoint_failure, live_cutover
+from lxdnode.node.instances.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Container, Expanded, expand
 from lxdnode.node.instances.root_volume import root_size
 from lxdnode.node.instances.running.handle import ContainerHandle
@@ -54,6 +54,7 @@ _CLEANUP_TIMEOUT = 30.0
 T = TypeVar("T")
 _RETRY_INTERVAL = 2.0
 """Seconds between attempts to determine the outcome of a move while there is no quorum."""
+StopCallback = Callable[[ContainerHandle], Awaitable[None]]
 
 
 class HandoverRequest(msgspec.Struct):
@@ -64,6 +65,7 @@ class HandoverRequest(msgspec.Struct):
         live: This is a live move, and the data includes a CRIU checkpoint.
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
+        streams: The first pre-copy pass may use btrfs send streams, because another pre-copy pass follows.
     """
 
     member: int
@@ -72,6 +74,7 @@ class HandoverRequest(msgspec.Struct):
     live: bool = False
     ahead: bool = False
     requestor: dict[str, str] = {}
+    streams: bool = False
 
 
 class Moves:
@@ -92,23 +95,39 @@ class Moves:
     # Source side
 
     async def send(
-        self, id: str, target: int, name: str, operation: str, requestor: str, *, live_migration: bool = False
+        self,
+        id: str,
+        target: int,
+        name: str,
+        operation: str,
+        requestor: str,
+        *,
+        live_migration: bool = False,
+        stop: StopCallback | None = None,
     ) -> None:
-        """Move a container to another member, optionally renaming it. A running container requires `live_migration`."""
+        """Move a container to another member, optionally renaming it.
+
+        Args:
+            live_migration: Move the processes of a running container with it.
+            stop: Stops a running container after most of its data has been copied. With `live_migration`, it is called
+                only if the container cannot be checkpointed. The caller starts the container again, also after a
+                failure.
+        """
         await self._node.wait_until_ready()
         async with self._containers.exclusive(id, "move"):
             check_no_pending_shift(self._node.local_state, id)
             live = self._containers.runner.live(id)
-            if live is not None and not live_migration:
+            if live is not None and not (live_migration or stop):
                 raise NodeError(move_db.RUNNING_ERROR)
             if live is not None and self.is_shared(id):
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
             client = lifecycle_events.requestor_of(requestor)
-            handover = HandoverRequest(self._node.member, name, operation, live=live is not None, requestor=client)
-            self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=handover.live))
+            handover = HandoverRequest(self._node.member, name, operation, requestor=client)
+            self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=live is not None))
             if live is not None:
-                await self._send_running(id, live, target, handover, requestor)
+                handover = msgspec.structs.replace(handover, live=live_migration, streams=stop is not None)
+                await self._send_running(id, live, target, handover, requestor, stop)
                 return
             try:
                 await self._hand_over(id, target, handover, requestor)
@@ -129,14 +148,14 @@ class Moves:
             await self._request_receive(id, target, handover)
         point_of_no_return()
 
-    async def _begin(self, id: str, handover: HandoverRequest, requestor: str) -> None:
+    async def _begin(self, id: str, handover: HandoverRequest, requestor: str, *, is_running: bool = False) -> None:
         container, backups = self._get(id), [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
         intent = MoveIntent(
             "send", container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), backups
         )
         self._node.local_state.put(MOVES, id, intent)
         await self._transact(
-            requestor, lambda tx: move_db.begin(tx, id, handover.name, handover.operation, live=handover.live)
+            requestor, lambda tx: move_db.begin(tx, id, handover.name, handover.operation, live=is_running)
         )
 
     async def _request_receive(self, id: str, target: int, handover: HandoverRequest) -> None:
@@ -163,48 +182,78 @@ class Moves:
                 raise
 
     async def _send_running(
-        self, id: str, live: ContainerHandle, target: int, handover: HandoverRequest, requestor: str
+        self,
+        id: str,
+        live: ContainerHandle,
+        target: int,
+        handover: HandoverRequest,
+        requestor: str,
+        stop: StopCallback | None,
     ) -> None:
-        """Live-migrate a container to another member.
+        """Move a running container to another member.
 
-        Most data is sent while the container runs. It is then frozen for the final pass, until the outcome of the move
-        is known.
+        Most data is sent while the container runs. For the final pass it is stopped with `stop` or, in a live move,
+        frozen until the outcome of the move is known.
         """
-        check_not_frozen(live)
-        runner, instance = self._containers.runner, expand(self._node.store.view(), id)
-        ahead, predumps = msgspec.structs.replace(handover, ahead=True), list[int]()
+        if handover.live:
+            check_not_frozen(live)
         try:
-            await self._begin(id, handover, requestor)
-            await self._precopy(id, target, ahead)
-            if await runner.checkpoints.can_predump(instance.config):
-                try:
-                    with self._containers.transfers.checkpointing(id):
-                        predumps = await runner.checkpoints.predump(id, live, instance.config)
-                except DriverError as error:
-                    raise checkpoint_failure(instance.name, error) from None
-                await self._precopy(id, target, ahead)
-            point_of_no_return()
-            async with live_cutover(self._containers, instance, live, predumps=predumps):
-                try:
-                    await self._request_receive(id, target, handover)
-                except NodeError:
-                    if await self._roll_back_until_committed(id):
-                        raise
+            await self._begin(id, handover, requestor, is_running=True)
+            await self._precopy(id, target, handover)
+            if stop:
+                await self._precopy(id, target, handover)  # Catches up with the writes during the long first pass.
+            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
+            if stop and not has_left:
+                point_of_no_return()
+                await stop(live)
+                await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
         except (DriverError, NodeError):
             await self._roll_back_until_committed(id)
-            if predumps:
-                await runner.checkpoints.delete(id)
-                runner.checkpoints.clear_intent(id)
             raise
         await self._finalize_or_defer(id)
 
+    async def _send_processes(
+        self, id: str, live: ContainerHandle, target: int, handover: HandoverRequest, *, may_fail: bool
+    ) -> bool:
+        """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
+        checkpoints, instance = self._containers.runner.checkpoints, expand(self._node.store.view(), id)
+        predumps = list[int]()
+        try:
+            if await checkpoints.can_predump(instance.config):
+                try:
+                    with self._containers.transfers.checkpointing(id):
+                        predumps = await checkpoints.predump(id, live, instance.config)
+                except DriverError as error:
+                    raise CheckpointFailed(instance.name, error) from None
+                await self._precopy(id, target, handover)
+            point_of_no_return()
+            async with live_cutover(self._containers, instance, live, predumps=predumps):
+                await self._final_pass(id, target, handover)
+        except (DriverError, NodeError) as error:
+            if predumps:
+                await checkpoints.delete(id)
+                checkpoints.clear_intent(id)
+            if not (may_fail and isinstance(error, CheckpointFailed)):
+                raise
+            logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)
+            return False
+        return True
+
+    async def _final_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Have the target fetch the remaining differences and commit. A lost response after its commit is ignored."""
+        try:
+            await self._request_receive(id, target, handover)
+        except NodeError:
+            if await self._roll_back_until_committed(id):
+                raise
+
     async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> None:
-        """Copy a running container's data to the target member before the final pass of a live move.
+        """Copy a running container's data to the target member before the final pass of its move.
 
         A forced stop aborts the copy, because container root can stall it.
         """
         with self._containers.transfers.outgoing(id) as scope, interruptible():
-            await self._request_receive(id, target, handover)
+            await self._request_receive(id, target, msgspec.structs.replace(handover, ahead=True))
         if scope.cancelled_caught:
             raise NodeError("The container was force-stopped while its files were being transferred")
 
@@ -213,7 +262,7 @@ class Moves:
         return self._report_failure(id, self._stream(self._get_outgoing(id), snapshot))
 
     async def send_files(self, id: str, socket: Socket, is_last: bool) -> None:
-        """Send one rsync pass of a container's root volume during a live move."""
+        """Send one rsync pass of a container's root volume during a move that began while it was running."""
         container = self._get_outgoing(id)
         with self._containers.transfers.sending(id):
             async with self._storage.mounted(container.pool, container.qualified_name) as volume:
@@ -445,12 +494,15 @@ class Moves:
     async def _fetch(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
         fill = partial(self._fill, id=id, member=request.member)
         storage, size = self._storage, root_size(expand(self._node.store.view(), id))
-        has_streams = (
-            storage.streams.supports_move(pool) and not request.live
-        )  # A live move needs further rsync passes.
+        has_streams = storage.streams.supports_move(pool)
+        if request.ahead:  # Streams keep the data that snapshots share, but rsync passes must be able to follow.
+            has_streams = request.streams and storage.driver(pool).capabilities.subvolumes
         if has_streams and await self._fetch_streams(id, request, pool, snapshots, size):
+            if request.ahead:
+                async with storage.mounted(pool, self._new_volume_name(id, request)) as volume:
+                    await fsutil.prepare_for_rsync(volume)
             return
-        fill_volume = partial(self._synchronize, id=id, request=request) if request.live else fill
+        fill_volume = partial(self._synchronize, id=id, request=request) if request.ahead else fill
         await storage.fill_container(pool, self._new_volume_name(id, request), fill_volume, size, trust_checkpoint)
         for snapshot in snapshots:
             fill_snapshot = partial(fill, snapshot=snapshot)

@@ -99,7 +99,7 @@ def test_sysctls_apply_to_the_container_only(container: Daemon, privileged: str)
     ("preseed", "name"),
     [
         ({"profiles": [{"name": "new", "config": {"limits.hugepages.16GB": "1GB"}}]}, "limits.hugepages.16GB"),
-        ({"profiles": [{"name": "default", "config": {"cluster.evacuate": "stop"}}]}, "cluster.evacuate"),
+        ({"profiles": [{"name": "default", "config": {"cluster.future": "stop"}}]}, "cluster.future"),
     ],
 )
 def test_preseed_with_unsupported_key_is_rejected(server: Daemon, preseed: dict[str, Any], name: str) -> None:
@@ -126,7 +126,7 @@ def import_with(server: Daemon, directory: Path, config: dict[str, str], devices
 
 def test_unsupported_restrictions_block_start_of_imported_container(container: Daemon, tmp_path: Path) -> None:
     swappiness = Path("/proc/sys/vm/swappiness").read_text()
-    config = {"limits.hugepages.16GB": "1GB", "cluster.evacuate": "stop", "linux.sysctl.vm.swappiness": "13"}
+    config = {"limits.hugepages.16GB": "1GB", "cluster.future": "stop", "linux.sysctl.vm.swappiness": "13"}
     nic = {"type": "nic", "network": "lxdbr0", "name": "eth0", "security.acls": "web"}
     import_with(container, tmp_path, config | {"security.secureboot": "false"}, {"eth0": nic})
     container.lxc("config", "set", "c1", "user.note=edited", "security.privileged=true")
@@ -139,7 +139,7 @@ def test_unsupported_restrictions_block_start_of_imported_container(container: D
         restart_with(container, {})
         warnings = [line for line in container.output()[logged:].splitlines() if "unsupported configuration" in line]
         assert len(warnings) == 2
-        assert "cluster.evacuate" in warnings[0] and "linux.sysctl.vm.swappiness" in warnings[1]
+        assert "cluster.future" in warnings[0] and "linux.sysctl.vm.swappiness" in warnings[1]
     assert Path("/proc/sys/vm/swappiness").read_text() == swappiness
 
 

@@ -52,15 +52,15 @@ def test_profile_root_disk_can_change_unless_container_relies_on_it(world: Conta
 
 
 def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: ContainerDatabase) -> None:
-    newer = {"cluster.evacuate": "stop", "limits.memory": "1GB"}
+    newer = {"cluster.future": "stop", "limits.memory": "1GB"}
     plugged = {"root": ROOT["root"] | {"io.future": "nvme"}}
-    with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
+    with pytest.raises(NodeError, match="Unknown configuration key: cluster.future"):
         world.create("asked", config=newer)
     world.create("c1", config=newer, devices=plugged, source_config=(newer, plugged))
     world.update("c1", config=newer | {"user.x": "1"})
     assert expand(world.view, "c1").container.devices == plugged
-    with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
-        world.update("c1", config={"cluster.evacuate": "migrate"})
+    with pytest.raises(NodeError, match="Unknown configuration key: cluster.future"):
+        world.update("c1", config={"cluster.future": "migrate"})
     with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.other"):
         world.update("c1", devices={"root": plugged["root"] | {"io.other": "none"}})
     world.transact(lambda draft: instance_db.check_with_profiles(draft, "c1", HOST))

@@ -31,7 +31,7 @@ FILTER = {"security.mac_filtering": "true"}
         ("security.guestapi", "true", False),
         ("security.syscalls.intercept.mount", "true", False),
         ("linux.sysctl.vm.swappiness", "1", False),
-        ("cluster.evacuate", "stop", False),
+        ("cluster.future", "stop", False),
     ],
 )
 def test_unsupported_key_is_rejected_and_classified(key: str, value: str, is_restriction: bool) -> None:

@@ -1,0 +1,79 @@
+"""Evacuating and restoring cluster members (API extension `clustering_evacuation`)."""
+
+from quart.wrappers import Response
+
+from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import empty, operation
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.api.types.cluster import MemberStatePost
+from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.instances.evacuation import db as evacuation_db
+from lxdnode.node.instances.evacuation.manager import Job
+from lxdnode.node.instances.evacuation.policy import MODES
+from lxdnode.node.instances.evacuation.steps import Relocation, Resumption
+from lxdnode.node.members import db as member_db
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.store.lifecycle_events import attribute_to
+
+blueprint = ApiBlueprint("cluster_evacuation", __name__, needs_project=False)
+
+
+@blueprint.api_route(
+    "POST",
+    "/1.0/cluster/members/<name>/state",
+    permission=Permission.ADMIN,
+    extension="clustering_evacuation",
+    body=MemberStatePost,
+)
+async def change_member_state(request: ApiRequest) -> Response:
+    """Evacuate or restore a cluster member. Repeating the request finishes what an earlier one left undone."""
+    body, evacuations = await request.json(MemberStatePost), request.services.containers.evacuations
+    actions = {"evacuate": ("Evacuating", evacuations.evacuate), "restore": ("Restoring", evacuations.restore)}
+    if body.action not in actions:
+        raise Invalid(f'Unknown action "{body.action}": use evacuate or restore')
+    if body.mode not in ("", *MODES):
+        raise Invalid(f'Invalid evacuation mode "{body.mode}": use one of {", ".join(MODES)}')
+    member = member_db.get_by_name(await request.view(), request.arguments["name"]).number
+    request.node.store.dry_run(lambda tx: evacuation_db.set_evacuated(tx, member, body.action == "evacuate"))
+    if member != request.node.member:
+        return forward(request, member)
+    (verb, work), requestor = actions[body.action], request.caller.author
+
+    async def run(running: Operation) -> None:
+        await work(Job(requestor, running.progress("evacuation_progress"), body.mode))
+
+    return operation(
+        request.node.operations.create(kind="task", description=f"{verb} cluster member", run=run, requestor=requestor)
+    )
+
+
+@blueprint.api_route(
+    "POST", "/internal/containers/<id>/relocate", permission=Permission.ADMIN, long_running=True, body=Relocation
+)
+async def relocate_container(request: ApiRequest) -> Response:
+    """Move a container for the calling member's evacuation or restore. The move continues if the caller dies."""
+    if request.caller.member is None:
+        raise Forbidden()
+    body, author = await request.json(Relocation), request.caller.author
+    attribute_to(author, body.requestor)
+    await request.view()
+    steps, id = request.services.containers.evacuations.steps, request.arguments["id"]
+    await request.node.operations.run_synchronous(lambda: steps.relocate(id, body, author))
+    return empty()
+
+
+@blueprint.api_route(
+    "POST", "/internal/containers/<id>/resume", permission=Permission.ADMIN, long_running=True, body=Resumption
+)
+async def resume_container(request: ApiRequest) -> Response:
+    """Start a container that the calling member's evacuation or restore has stopped."""
+    if request.caller.member is None:
+        raise Forbidden()
+    body, author = await request.json(Resumption), request.caller.author
+    attribute_to(author, body.requestor)
+    await request.view()
+    steps, id = request.services.containers.evacuations.steps, request.arguments["id"]
+    await request.node.operations.run_synchronous(lambda: steps.start(id, author))
+    return empty()

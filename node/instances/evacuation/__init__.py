@@ -1,0 +1,1 @@
+"""Evacuating a cluster member for maintenance, and restoring it."""

@@ -1,0 +1,253 @@
+"""Evacuate this member, and restore it (doc/maintenance.md).
+
+An evacuation has no plan or journal. What remains to be done follows from the records of the containers: where they
+are, where they came from, and whether they are waiting to be started. Running it again therefore finishes it.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.evacuation import db, policy
+from lxdnode.node.instances.evacuation.steps import EvacuationSteps, Relocation, Resumption
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.state import Node
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.trio_util import run_until
+
+logger = structlog.get_logger(__name__)
+_LOCK = "evacuation"
+_SETTLE_TIMEOUT = 60.0
+"""Seconds to wait for the creation, deletion or move of a container that is in progress."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """One run of an evacuation or restore.
+
+    Attributes:
+        report: Receives progress messages.
+        mode: Overrides `cluster.evacuate` unless it is "".
+    """
+
+    requestor: str
+    report: Callable[[str], None]
+    mode: str = ""
+
+
+class Evacuations:
+    """Evacuates and restores this member."""
+
+    def __init__(self, node: Node, steps: EvacuationSteps) -> None:
+        self._node = node
+        self.steps = steps
+
+    async def evacuate(self, job: Job) -> None:
+        """Mark this member as evacuated, and move or stop its containers in `boot.stop.priority` order.
+
+        Raises:
+            NodeError: Some containers failed. The others have been handled, and the member stays evacuated.
+        """
+        member = self._node.member
+
+        def is_due(instance: Expanded) -> bool:
+            return member in (instance.container.member, instance.status.stopped_for)
+
+        await self._run(job, "evacuate", is_due, "boot.stop.priority", self._evacuate_container)
+
+    async def restore(self, job: Job) -> None:
+        """Put this member back into service, and bring back its containers in `boot.autostart.priority` order.
+
+        Raises:
+            NodeError: Some containers failed. The others have been handled, and the member is in service.
+        """
+        member = self._node.member
+
+        def is_due(instance: Expanded) -> bool:
+            return member in (instance.container.member, instance.status.stopped_for, db.origin_of(instance))
+
+        await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_container)
+
+    async def _run(
+        self,
+        job: Job,
+        action: str,
+        is_due: Callable[[Expanded], bool],
+        priority: str,
+        handle: Callable[[Job, Expanded], Awaitable[None]],
+    ) -> None:
+        await self._node.wait_until_ready()
+        member, name = self._node.member, self._name(self._node.member)
+        if holder := self._node.locks.holder(_LOCK):
+            raise NodeError(f'Cannot {action} member {name}: its "{holder}" operation is still running')
+        async with self._node.locks.hold(_LOCK, action):
+            request = f"{action} member {name}"
+            await self._transact(job, request, lambda tx: db.set_evacuated(tx, member, action == "evacuate"))
+            seen, failures = set[str](), []
+            # A container that was already on its way to this member shows up in a later round.
+            while due := [instance for instance in self._containers(seen) if is_due(instance)]:
+                seen.update(instance.id for instance in due)
+                for instance in sorted(due, key=lambda one: (-int_config(one, priority), one.qualified_name)):
+                    if failure := await self._attempt(job, instance, is_due, handle):
+                        failures.append(f"\n - {_label(instance)}: {failure}")
+            if failures:
+                raise NodeError(
+                    f'Failed to {action} some containers of member {name}. Fix the causes, and run "lxc cluster '
+                    f'{action} {name}" again:{"".join(failures)}'
+                )
+            await self._transact(
+                job, request, lambda tx: db.announce_completion(tx, member, f"cluster-member-{action}d")
+            )
+
+    def _containers(self, excluded: set[str]) -> list[Expanded]:
+        view = self._node.store.view()
+        return [expand(view, id) for id in view.raw_records(CONTAINERS.name, "") if id not in excluded]
+
+    async def _attempt(
+        self,
+        job: Job,
+        instance: Expanded,
+        is_due: Callable[[Expanded], bool],
+        handle: Callable[[Job, Expanded], Awaitable[None]],
+    ) -> str:
+        """Handle one container once it is idle, and return why that failed, or "" if it succeeded."""
+        id = instance.id
+        try:
+            await self._wait_until_settled(id)
+            if is_due(instance := self._get(id)):
+                await handle(job, instance)
+        except (NodeError, DriverError, OSError) as error:
+            if self._node.store.view().get(CONTAINERS, id) is not None:  # Otherwise a client has deleted it.
+                logger.warning("failed to evacuate or restore", container=instance.qualified_name, error=str(error))
+                return str(error)
+        return ""
+
+    async def _wait_until_settled(self, id: str) -> None:
+        with trio.move_on_after(_SETTLE_TIMEOUT):
+            async with self._node.log.watch(CONTAINERS.name) as changes:
+                while (container := self._get(id).container).phase != "created":
+                    self._check_reachable(container.member)
+                    await anext(changes)
+            return
+        raise NodeError("It is still being created, moved or deleted")
+
+    async def _evacuate_container(self, job: Job, instance: Expanded) -> None:
+        id, member, view = instance.id, self._node.member, self._node.store.view()
+        mode = policy.mode_of(view, instance, job.mode)
+        if instance.container.member != member:
+            await self._start_or_return(job, id, member)
+        elif mode == policy.STOP:
+            job.report(f"Stopping {_label(instance)}")
+            await self.steps.stop(id, job.requestor)
+        else:
+            target = await self._choose_target(job, instance)
+            job.report(f'Migrating {_label(instance)} to "{self._name(target)}"')
+            # A container that is here because another member was evacuated still returns to that member.
+            if db.origin_of(instance) not in (other.number for other in members(view)):
+                await self._set_origin(job, instance, member)
+            await self._relocate(job, id, target, mode)
+            await self._start_or_return(job, id, member)
+
+    async def _choose_target(self, job: Job, instance: Expanded) -> int:
+        view, workload = self._node.store.view(), placement.Workload.of(instance)
+        needs_memory = instance.status.state != STOPPED or policy.should_run(instance)
+        try:
+            return placement.choose_member(
+                view, self._node, workload, exclude=[self._node.member], needs_memory=needs_memory
+            )
+        except placement.NoMemberFits as error:
+            if instance.status.stopped_for:
+                await self.steps.start(instance.id, job.requestor)
+            raise NodeError(f"{error}. To stop the container instead, set cluster.evacuate=stop") from None
+
+    async def _restore_container(self, job: Job, instance: Expanded) -> None:
+        id, member, source = instance.id, self._node.member, instance.container.member
+        is_returning = db.origin_of(instance) == member
+        if source != member and is_returning:
+            job.report(f'Migrating {_label(instance)} from "{self._name(source)}"')
+            placement.resolve_target(
+                self._node.store.view(), self._node, placement.Workload.of(instance), self._name(member)
+            )
+            mode = policy.mode_of(self._node.store.view(), instance, job.mode)
+            await self._relocate(job, id, member, policy.MIGRATE if mode == policy.STOP else mode)
+            await self._start_or_return(job, id, source)
+        else:
+            await self._start(job, id)
+        if is_returning:
+            await self._set_origin(job, instance, 0)
+
+    async def _start_or_return(self, job: Job, id: str, source: int) -> None:
+        """Start a container that has been moved. If it cannot start there, move it back to `source` and start it."""
+        target = self._get(id).container.member
+        try:
+            await self._start(job, id)
+        except Unavailable:
+            raise
+        except (NodeError, DriverError) as error:
+            failure = f"It does not start on {self._name(target)}: {error}"
+            try:
+                await self._relocate(job, id, source, policy.MIGRATE)
+                await self._start(job, id)
+            except (NodeError, DriverError) as second:
+                raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
+            raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
+
+    async def _relocate(self, job: Job, id: str, target: int, mode: str) -> None:
+        self._check_reachable(target)
+        request = Relocation(self._node.member, target, mode, lifecycle_events.requestor_of(job.requestor))
+        await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
+
+    async def _start(self, job: Job, id: str) -> None:
+        instance = self._get(id)
+        if instance.status.stopped_for or (instance.status.state == STOPPED and policy.should_run(instance)):
+            job.report(f"Starting {_label(instance)}")
+            request = Resumption(lifecycle_events.requestor_of(job.requestor))
+            await self._on_owner(id, "resume", request, partial(self.steps.start, id, job.requestor))
+
+    async def _on_owner(self, id: str, step: str, body: object, local: Callable[[], Awaitable[None]]) -> None:
+        """Run a step on the member that has a container: call `local`, or send `body` to that member.
+
+        Raises:
+            Unavailable: That member is or goes offline.
+        """
+        owner, peers = self._get(id).container.member, self._node.peers
+        if owner == self._node.member:
+            await local()
+            return
+        self._check_reachable(owner)
+        request = partial(peers.request, owner, "POST", f"/internal/containers/{id}/{step}", body)
+        response = await run_until(request, partial(peers.wait_offline, owner))
+        if response is None:
+            raise Unavailable(f"Lost contact with member {self._name(owner)}")
+        await self._node.store.barrier()
+        response.metadata()
+
+    def _check_reachable(self, member: int) -> None:
+        if member != self._node.member and member not in self._node.members.reachable():
+            raise Unavailable(f"Member {self._name(member)} is unreachable")
+
+    async def _set_origin(self, job: Job, instance: Expanded, member: int) -> None:
+        request = f"{'evacuate' if member else 'restore'} container {instance.qualified_name}"
+        await self._transact(job, request, lambda tx: db.set_origin(tx, instance.id, member))
+
+    async def _transact(self, job: Job, request: str, func: Callable[[Tx], None]) -> None:
+        await self._node.store.transact(func, requestor=job.requestor, request=request)
+
+    def _get(self, id: str) -> Expanded:
+        return expand(self._node.store.view(), id)
+
+    def _name(self, member: int) -> str:
+        return name_of(self._node.store.view(), member)
+
+
+def _label(instance: Expanded) -> str:
+    return f'"{instance.name}" in project "{instance.project}"'

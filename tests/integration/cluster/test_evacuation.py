@@ -1,0 +1,150 @@
+"""Evacuating a member and restoring it."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.images import start_operation
+from tests.harness.namespaces import run
+from tests.harness.servers import host_of
+from tests.harness.workloads.criu_counter import Counter, requires_criu
+
+INSTANCES, STATE = "/1.0/instances", "/1.0/cluster/members/m1/state"
+ORIGIN = "volatile.evacuate.origin"
+MIGRATE = {"cluster.evacuate": "migrate"}
+SLOW_INIT = b"""#!/bin/sh
+trap 'touch /root/stopping; until [ -e /root/go ]; do sleep 0.1; done; exit 0' PWR
+touch /root/booted
+while :; do sleep 3600 & wait $!; done
+"""
+
+
+class Members:
+    """Creates containers on m1, and evacuates and restores that member through m2."""
+
+    def __init__(self, cluster: Cluster, fingerprint: str) -> None:
+        self.api: Daemon = cluster[2]
+        self._source = {"type": "image", "fingerprint": fingerprint}
+
+    def create(self, name: str, *, start: bool = True, **fields: Any) -> None:
+        self.api.post(f"{INSTANCES}?target=m1", {"name": name, "source": self._source, "start": start, **fields})
+
+    def run(self, name: str, script: str) -> str:
+        return self.api.lxc("exec", "-T", name, "--", "sh", "-ec", script).stdout.decode()
+
+    def change(self, action: str, **fields: str) -> Any:
+        return self.api.call("POST", STATE, {"action": action, **fields}, timeout=scaled_timeout(120))
+
+    def states(self) -> dict[str, tuple[bool, str]]:
+        """Return whether each container is on m1, and its status."""
+        return {
+            one["name"]: (one["location"] == "m1", one["status"]) for one in self.api.get(f"{INSTANCES}?recursion=1")
+        }
+
+    def status(self) -> str:
+        return str(self.api.get("/1.0/cluster/members/m1")["status"])
+
+
+@pytest.fixture
+def members(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Members]:
+    created = Members(cluster, cluster_fingerprint)
+    yield created
+    for name in created.states():  # lxc ignores the names after that of an ephemeral container.
+        cluster[2].lxc("delete", "--force", name)
+    created.change("restore")
+
+
+@pytest.mark.extension("clustering_evacuation")
+def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None:
+    quick = {"boot.host_shutdown_timeout": "0"}
+    for body, message in (({"action": "drain"}, "Unknown action"), ({"action": "evacuate", "mode": "x"}, "Invalid")):
+        with pytest.raises(ApiError, match=message):
+            members.api.post(STATE, body)
+    null = {"type": "unix-char", "source": "/dev/null", "path": "/dev/other"}
+    members.create("moved", ephemeral=True, config=MIGRATE | quick)
+    members.create("bound", ephemeral=True, devices={"null": null}, config={"boot.autostart": "true"} | quick)
+    members.create("idle", start=False)
+    members.run("moved", "echo kept >/root/file")
+    before = members.states()
+
+    members.api.lxc("cluster", "evacuate", "m1", "--force")
+    evacuated = {"moved": (False, "Running"), "bound": (True, "Stopped"), "idle": (False, "Stopped")}
+    assert (members.status(), members.states()) == ("Evacuated", evacuated)
+    assert members.api.get(f"{INSTANCES}/moved")["config"][ORIGIN] == "m1"
+    with pytest.raises(ApiError, match="Cluster member is evacuated"):
+        members.api.put(f"{INSTANCES}/bound/state", {"action": "start"})
+    cluster[1].terminate()
+    cluster[1].start().wait_ready()
+    within(scaled_timeout(10), "m1 is reachable and has started nothing", lambda: members.states() == evacuated)
+
+    assert "in project" in members.change("restore")["metadata"]["evacuation_progress"]
+    assert (members.status(), members.states()) == ("Online", before)
+    assert ORIGIN not in members.api.get(f"{INSTANCES}/moved")["config"]
+    assert members.run("moved", "cat /root/file") == "kept\n"
+
+
+@pytest.mark.slow
+def test_container_that_cannot_start_elsewhere_keeps_running(cluster: Cluster, members: Members) -> None:
+    run(*host_of(cluster[1]).enter, "ip", "link", "add", "br9", "type", "bridge")
+    nic = {"type": "nic", "nictype": "bridged", "parent": "br9"}
+    members.create("picky", devices={"eth1": nic}, config=MIGRATE | {"boot.host_shutdown_timeout": "0"})
+    members.create("idle", start=False)
+    with pytest.raises(ApiError, match='(?s)"picky" in project "default": It does not start on m.*running on m1 again'):
+        members.change("evacuate")
+    assert (members.status(), members.states()) == (
+        "Evacuated",
+        {"picky": (True, "Running"), "idle": (False, "Stopped")},
+    )
+    members.change("evacuate", mode="stop")
+    assert members.states()["picky"] == (True, "Stopped")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["source", "target"])
+def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, members: Members, victim: str) -> None:
+    """The daemon dies while the guest shuts down, and the guest finishes that under the next daemon."""
+    config = MIGRATE | {"boot.autostart": "false", "boot.host_shutdown_timeout": "300"}
+    members.create("c", start=False, ephemeral=True, config=config)
+    members.api.call("POST", f"{INSTANCES}/c/files?path=/sbin/init", SLOW_INIT, {"X-LXD-mode": "0755"})
+    members.api.lxc("start", "c")
+    volume = "storage-pools/default/containers/c/rootfs/root"
+    within(scaled_timeout(20), "the guest has booted", (cluster[1].directory / volume / "booted").exists)
+    operation = start_operation(cluster[1], STATE, {"action": "evacuate"})
+    within(scaled_timeout(60), "the guest shuts down", (cluster[1].directory / volume / "stopping").exists)
+    [target] = (member for member in cluster.members[1:] if (member.directory / volume).exists())
+    killed = cluster[1] if victim == "source" else target
+    killed.kill()
+    killed.start().wait_ready()
+    (cluster[1].directory / volume / "go").touch()
+    assert cluster[1].call("GET", f"{operation}/wait", timeout=scaled_timeout(60))["status"] == "Failure"
+    expected = {"c": (True, "Stopped" if victim == "source" else "Running")}
+    within(scaled_timeout(30), "the guest has shut down", lambda: members.states() == expected)
+    members.change("evacuate")
+    assert members.states() == {"c": (False, "Running")}
+    members.run("c", "test -e /root/stopping -a -e /root/go")
+
+
+@pytest.mark.slow
+@requires_criu
+@pytest.mark.extension("clustering_evacuation_live")
+@pytest.mark.extension("cluster_migration_inconsistent_copy")
+def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
+    members.create("c", start=False)
+    counter = Counter(members.api, "c")
+    counter.start()
+    members.create(
+        "intercepted", config={"security.syscalls.intercept.mknod": "true", "boot.host_shutdown_timeout": "0"}
+    )
+    reached = counter.count()
+    members.change("evacuate")
+    assert members.states() == {"c": (False, "Running"), "intercepted": (False, "Running")}
+    counter.wait_until_past(reached)
+    with pytest.raises(ApiError, match='"intercepted" .*CRIU cannot checkpoint it. It is still running'):
+        members.change("restore", mode="live-migrate")
+    assert members.states() == {"c": (True, "Running"), "intercepted": (False, "Running")}
+    body = {"migration": True, "live": True, "allow_inconsistent": True}
+    members.api.call("POST", f"{INSTANCES}/c?target=m3", body, timeout=scaled_timeout(120))
+    counter.wait_until_past(counter.count())
+    assert members.run("c", "cat /root/all").split().count("1") == 1, "the counter was restarted"
