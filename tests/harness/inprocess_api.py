@@ -253,6 +253,7 @@ async def _start(
         containers=cast(
             Any, SimpleNamespace(runner=SimpleNamespace(driver=SimpleNamespace(version="5.0.2", features={})))
         ),
+        image_replicator=cast(Any, None),
         **dict.fromkeys(
             ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "warnings", "unknown"),
             cast(Any, None),
