@@ -22,6 +22,7 @@ nav:
   - Setting up:
       - installation.md
       - clustering.md
+      - failover.md
       - storage.md
       - networking.md
       - authentication.md

@@ -139,6 +139,15 @@ groups:
           summary: Container {{ $labels.name }} has {{ $value | humanizePercentage }} of its memory left
           description: Raise its limits.memory before the kernel kills its processes.
 
+      - alert: LxdNodeContainerUnprotected
+        expr: lxd_node_failover_protected == 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Container {{ $labels.name }} would not fail over
+          description: lxd-node failover list shows the reason.
+
       - alert: LxdNodeContainerUnreadable
         expr: lxd_node_instances_unreadable > 0
         for: 10m
