@@ -121,6 +121,7 @@ class Configuration:
         rootfs_devices: Whether device nodes on the root file system can be opened, as far as the cgroup rules allow.
         apparmor: AppArmor label, or "" without AppArmor.
         own_policy: Whether the container may load its own AppArmor profiles.
+        permit: File that must still exist when init is about to run, or the start fails.
         mount_hook: Program that modifies the root file system before the start.
     """
 
@@ -142,6 +143,7 @@ class Configuration:
     rootfs_devices: bool = False
     apparmor: str = ""
     own_policy: bool = False
+    permit: Path | None = None
     mount_hook: Path | None = None
     raw: str = ""
     environment: Mapping[str, str] = field(default_factory=dict)
@@ -167,6 +169,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
     """
     lines = [
         *_base(configuration),
+        *([f"lxc.hook.start-host = test -e {configuration.permit}"] if configuration.permit else []),
         *([f"lxc.hook.mount = {configuration.mount_hook}"] if configuration.mount_hook else []),
         *_rootfs(configuration),
         *_security(configuration, layout),

@@ -1,0 +1,122 @@
+"""The fence process, with plain processes in a cgroup."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.fence.process import now
+from lxdnode.drivers.linux import cgroup
+from tests.harness.daemons import scaled_timeout, within
+from tests.harness.namespaces import run
+from tests.harness.requirements import has_module
+
+GROUP = f"lxdn-fence-{os.getpid()}"
+
+
+@pytest.fixture
+def fence(tmp_path: Path) -> Iterator[Fence]:
+    yield (created := Fence(tmp_path))
+    created.stop()
+    within(scaled_timeout(10), "the fence has exited", lambda: not pids(created))
+
+
+@pytest.fixture
+def guest() -> Iterator[subprocess.Popen[bytes]]:
+    """A process in its own network namespace, below the cgroup `GROUP`."""
+    layout = cgroup.detect()
+    freezer, _frozen = cgroup.freeze_setting(layout, GROUP)
+    (inner := freezer.parent / "inner").mkdir(parents=True)
+    with subprocess.Popen(
+        ["unshare", "--net", "sh", "-c", "ip link set lo up; echo; exec sleep 1000"], stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout and process.stdout.readline()
+        (inner / "cgroup.procs").write_text(str(process.pid))
+        yield process
+        freezer.write_text("THAWED" if layout.version("freezer") == 1 else "0")
+        process.kill()
+    cgroup.remove(layout, [GROUP])
+
+
+def pids(fence: Fence) -> set[int]:
+    result = set()
+    for file in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):
+            if file.stat().st_uid == 0 and bytes(fence.directory) in file.read_bytes():
+                result.add(int(file.parent.name))
+    return result
+
+
+async def test_each_process_replaces_the_other_and_kills_at_the_deadline(
+    fence: Fence, guest: subprocess.Popen[bytes]
+) -> None:
+    await fence.start("")
+    await fence.set_deadline(now() + 1000)
+    permit = fence.arm("id", GROUP)
+    within(scaled_timeout(10), "the fence is a pair", lambda: len(pids(fence)) == 2)
+    for pid in pids(fence):
+        os.kill(pid, signal.SIGKILL)
+        within(scaled_timeout(10), "it is replaced", lambda pid=pid: len(pids(fence) - {pid}) == 2)
+    assert guest.poll() is None and permit.exists()
+    await fence.set_deadline(now() + 0.1)
+    assert guest.wait(scaled_timeout(10)) == -signal.SIGKILL
+    assert fence.fenced() == {"id"} and not permit.exists()
+
+
+async def test_terminated_fence_kills_first(fence: Fence, guest: subprocess.Popen[bytes]) -> None:
+    await fence.start("")
+    await fence.set_deadline(now() + 1000)
+    fence.arm("id", GROUP)
+    within(scaled_timeout(10), "the fence is a pair", lambda: len(pids(fence)) == 2)
+    for pid in pids(fence):
+        os.kill(pid, signal.SIGTERM)
+    assert guest.wait(scaled_timeout(10)) == -signal.SIGKILL
+
+
+async def test_process_that_cannot_exit_loses_its_network(fence: Fence, guest: subprocess.Popen[bytes]) -> None:
+    layout = cgroup.detect()
+    if layout.version("freezer") != 1:
+        pytest.skip("not applicable: cgroup v2 lets frozen processes exit")
+    freezer, frozen = cgroup.freeze_setting(layout, GROUP)
+    freezer.write_text(frozen)
+    await fence.start("")
+    fence.arm("id", GROUP)
+    show = ("nsenter", f"--target={guest.pid}", "--net", "ip", "link", "show", "up")
+    within(scaled_timeout(10), "its interface is down", lambda: not run(*show))
+
+
+async def test_missing_watchdog_is_reported(fence: Fence) -> None:
+    with pytest.raises(DriverError, match="/dev/watchdog99: No such file or directory"):
+        await fence.start("/dev/watchdog99")
+    assert fence.running() is None
+
+
+@pytest.mark.lab
+async def test_watchdog_fires_only_when_both_processes_are_gone(fence: Fence) -> None:
+    if not has_module("softdog") or await trio.Path("/dev/watchdog").exists():
+        pytest.skip("this kernel has no software watchdog, or has a real one")
+
+    def resets() -> int:
+        return run("dmesg").count("softdog: Triggered - Reboot ignored")
+
+    run("modprobe", "softdog", "soft_noboot=1")
+    try:
+        before = resets()
+        await fence.start("/dev/watchdog")
+        assert fence.running() == ("/dev/watchdog", 5)
+        await trio.sleep(8)
+        assert resets() == before
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for pid in pids(fence):
+                os.kill(pid, number)
+        within(20, "a reset", lambda: resets() > before)
+    finally:
+        await trio.Path("/dev/watchdog").write_text("V")
+        run("modprobe", "-r", "softdog")
