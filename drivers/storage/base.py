@@ -216,6 +216,13 @@ class Driver(ABC):
     async def release(self, volume: Volume) -> None:  # noqa: B027  # Only shared pools need this.
         """Deactivate a shared pool's volume on this host, so that another host can activate it."""
 
+    async def evict(self, volume: Volume, confirm: Callable[[], Awaitable[None]]) -> None:  # noqa: B027  # Only shared pools.
+        """Cut off any other host that has a shared volume active, so that none of its later writes arrives.
+
+        Args:
+            confirm: Called after that host is identified and before it is cut off. It raises to prevent this.
+        """
+
     async def volumes(self) -> list[Volume]:
         """List all volumes of a Ceph, LVM or ZFS pool, active or not, excluding images."""
         return []

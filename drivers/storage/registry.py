@@ -5,18 +5,30 @@ import shutil
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from lxdnode.drivers.storage.btrfs.replicas import BtrfsReplicas
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.lvm.driver import Lvm
+from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.drivers.storage.zfs.replicas import ZfsReplicas
 
 _DRIVERS: dict[str, type[Driver]] = {driver.name: driver for driver in (Btrfs, Ceph, Dir, Lvm, Zfs)}
 _PROGRAMS = {Btrfs: "btrfs", Ceph: "rbd", Lvm: "lvm", Zfs: "zpool"}
+REPLICATING = (Btrfs.name, Zfs.name)
+"""The drivers that can replicate volumes incrementally to another member."""
 
 
 def installed() -> list[type[Driver]]:
     """Return the storage drivers whose tools are installed on this host."""
     return [driver for driver in _DRIVERS.values() if driver not in _PROGRAMS or shutil.which(_PROGRAMS[driver])]
+
+
+def replicas_of(pool: Driver) -> Replicas | None:
+    """Return the standby replicas in a pool, or None if its driver is not in `REPLICATING`."""
+    if isinstance(pool, Zfs):
+        return ZfsReplicas(pool)
+    return BtrfsReplicas(pool) if isinstance(pool, Btrfs) else None
 
 
 def find(name: str) -> type[Driver]:

@@ -26,7 +26,7 @@ _OWN_PREFIX = f"{_PREFIX}{uuid.uuid4().hex}-"
 """Name prefixes of all staging subvolumes, and of those of this process."""
 NEW, OLD = "new", "old"
 """Directories in a staging subvolume: the current transfer, and the cached parents that both ends have. Subvolumes in
-each are numbered from 0, and nested ones are named by `_extracted_path`.
+each are numbered from 0, and nested ones are named by `extracted_path`.
 """
 
 
@@ -69,7 +69,7 @@ class StagingArea:
         is_kept = not any(layout) or fits(layout)
         for copy in [copy for copy, inner in zip(copies, layout, strict=True) if inner]:
             if is_kept:
-                await trio.to_thread.run_sync(nesting.extract_nested, copy, partial(_extracted_path, copy))
+                await trio.to_thread.run_sync(nesting.extract_nested, copy, partial(extracted_path, copy))
             else:
                 await self._flatten(copy)
         return layout if is_kept else [[] for _ in copies]
@@ -122,11 +122,11 @@ class StagingArea:
         async with Rollback() as undo:
             undo.add("remove what was received", self.pool.delete_volumes, volumes)
             for volume, path, inner in zip(volumes, received, layout, strict=False):
-                parts = {subvolume: _extracted_path(self.path / path, subvolume) for subvolume in inner}
+                parts = {subvolume: extracted_path(self.path / path, subvolume) for subvolume in inner}
                 await trio.to_thread.run_sync(nesting.insert_nested, self.pool.path(volume), parts)
 
 
-def _extracted_path(volume: Path, inner: NestedSubvolume) -> Path:
+def extracted_path(volume: Path, inner: NestedSubvolume) -> Path:
     """Return the path at which a nested subvolume is stored after being moved out of its volume.
 
     The name is a hash, so that users cannot choose it.
@@ -147,7 +147,7 @@ def prepare_for_send(
     for path, base, inner in zip(paths, bases or [None, *paths], layout or [()] * len(paths), strict=False):
         pairs += [
             (path, base),
-            *((_extracted_path(path, subvolume), base and _extracted_path(base, subvolume)) for subvolume in inner),
+            *((extracted_path(path, subvolume), base and extracted_path(base, subvolume)) for subvolume in inner),
         ]
     for path, _base in pairs:
         subvolumes.make_read_only(path)

@@ -7,7 +7,7 @@ arrive after its network recovers.
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
@@ -87,6 +87,19 @@ class RbdDevices:
         """Return whether this member has mapped an image and still holds its lock."""
         device = self._own(name)
         return device is not None and _client(device) in await self._holders(name)
+
+    async def evict(self, name: str, confirm: Callable[[], Awaitable[None]]) -> None:
+        """Blocklist the client that holds an image's lock, even if it is alive, unless it is this member's.
+
+        Args:
+            confirm: Called once the holder is known. It raises to leave the holder alone.
+        """
+        own, holders = self._own(name), await self._holders(name)
+        await confirm()
+        for holder, locker in holders.items():
+            if own is None or holder != _client(own):
+                await self.access.ceph("osd", "blocklist", "add", holder, _A_YEAR)
+                await self._remove_lock(name, holder, locker)
 
     async def close(self, name: str) -> None:
         """Unmap and unlock an image if it is mapped. Its file system must be unmounted."""

@@ -1,7 +1,7 @@
 """Storage pools on Ceph, where each volume is an RBD image in an OSD pool."""
 
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from hashlib import sha256
@@ -151,6 +151,9 @@ class Ceph(BlockDriver, StreamingDriver):
 
     async def is_taken_over(self, volume: Volume) -> bool:
         return not await self._devices.is_open(self._name(volume))
+
+    async def evict(self, volume: Volume, confirm: Callable[[], Awaitable[None]]) -> None:
+        await self._devices.evict(self._name(volume), confirm)
 
     async def _is_usable(self, volume: Volume) -> bool:
         return await super()._is_usable(volume) and not await self.is_taken_over(volume)

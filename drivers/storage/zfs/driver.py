@@ -46,7 +46,8 @@ class Zfs(RecoverableDriver, StreamingDriver):
         return ZfsBacking(self._state, self.pool, self.config)
 
     @property
-    def _datasets(self) -> Datasets:
+    def datasets(self) -> Datasets:
+        """The datasets that hold the pool's volumes."""
         return Datasets(self._backing.dataset)
 
     # The pool.
@@ -64,9 +65,9 @@ class Zfs(RecoverableDriver, StreamingDriver):
         own = Zfs(self._state, self.pool, without_empty({**self.config, **await self._backing.find_existing()}))
         if not (self.is_mounted and await own._backing.is_claimed()):  # Otherwise an interrupted attempt mounted it.
             await own._backing.require_unused()
-            await lxd_layout.check(own._datasets)
+            await lxd_layout.check(own.datasets)
             await own._backing.take_over()
-            await lxd_layout.convert(own._datasets, describe)
+            await lxd_layout.convert(own.datasets, describe)
         async with Rollback() as undo:
             undo.add(f"unmount the storage pool {self.pool}", own.unmount)
             await own.mount()
@@ -109,44 +110,44 @@ class Zfs(RecoverableDriver, StreamingDriver):
         """Do nothing: the zpool can stay imported."""
 
     async def _delete_stale(self) -> None:
-        await self._datasets.release_stale_snapshots()
+        await self.datasets.release_stale_snapshots()
 
     # Volumes.
 
     async def _list_volumes(self) -> list[Volume]:
-        volumes = [_volume_of(name) for name in await self._datasets.all()]
+        volumes = [_volume_of(name) for name in await self.datasets.all()]
         return [volume for volume in volumes if volume is not None]
 
     async def _encoded_descriptions(self) -> dict[Volume, str]:
-        descriptions = await self._datasets.descriptions()
+        descriptions = await self.datasets.descriptions()
         return {volume: text for name, text in descriptions.items() if (volume := _volume_of(name))}
 
     async def _store_description(self, volume: Volume, encoded: str) -> None:
-        await self._datasets.set_description(_name_of(volume), encoded)
+        await self.datasets.set_description(dataset_name(volume), encoded)
 
     async def _make(self, volume: Volume) -> None:
-        await self._datasets.create(_name_of(volume))
+        await self.datasets.create(dataset_name(volume))
         await self._apply_record_size(volume)
 
     async def _apply_record_size(self, volume: Volume, *, is_new: bool = True) -> None:
         if (size := parse_size(self._volume_setting(volume.config, "zfs.blocksize"))) or not is_new:
-            await self._datasets.set_record_size(_name_of(volume), size)
+            await self.datasets.set_record_size(dataset_name(volume), size)
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
         args = ("-i", "-t", "zfs", "-o", f"{options or 'defaults'},{_NO_SNAPSHOT_AUTOMOUNT}")
-        await run("mount", *args, self._datasets.path(_name_of(volume)), path)
+        await run("mount", *args, self.datasets.path(dataset_name(volume)), path)
 
     async def _clone(self, source: Volume, target: Volume) -> None:
         is_copy = source.kind is target.kind and not target.kind.is_snapshot
         mode = self.config.get("zfs.clone_copy")
         if is_copy and (mode == "rebase" or is_false(mode)):
-            await self._datasets.duplicate(_name_of(source), _name_of(target), rebase=mode == "rebase")
+            await self.datasets.duplicate(dataset_name(source), dataset_name(target), rebase=mode == "rebase")
         else:
-            await self._datasets.clone(_name_of(source), _name_of(target))
+            await self.datasets.clone(dataset_name(source), dataset_name(target))
         await self._apply_record_size(target)
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
-        await self._datasets.rename(_name_of(volume), _name_of(renamed))
+        await self.datasets.rename(dataset_name(volume), dataset_name(renamed))
 
     async def delete_volume(self, volume: Volume) -> None:
         async with Rollback() as undo:
@@ -154,19 +155,21 @@ class Zfs(RecoverableDriver, StreamingDriver):
             await super().delete_volume(volume)
 
     async def _destroy(self, volume: Volume) -> None:
-        await self._datasets.delete(_name_of(volume))
+        await self.datasets.delete(dataset_name(volume))
 
     def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        return streams.send(self._datasets, [_name_of(volume) for volume in volumes])
+        return streams.send(self.datasets, [dataset_name(volume) for volume in volumes])
 
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        await streams.receive(self._datasets, [_name_of(volume) for volume in volumes], chunks)
+        await streams.receive(self.datasets, [dataset_name(volume) for volume in volumes], chunks)
         for volume in volumes:
             await self._expose(volume)
 
     async def unpack(self, tarball: Path, volumes: Mapping[str, Volume]) -> None:
         """Create volumes from the ZFS streams of an optimized backup. `volumes` is keyed by path in the tarball."""
-        await backups.unpack(self._datasets, tarball, {member: _name_of(volume) for member, volume in volumes.items()})
+        await backups.unpack(
+            self.datasets, tarball, {member: dataset_name(volume) for member, volume in volumes.items()}
+        )
         for volume in volumes.values():
             await self._expose(volume)
 
@@ -197,7 +200,7 @@ class Zfs(RecoverableDriver, StreamingDriver):
                 if base:
                     async with self.mounted(copy) as source, self.mounted(line) as target:
                         await fsutil.restore(source, target)
-                [snapshot] = await stack.enter_async_context(self._datasets.temporary_snapshots(_name_of(line)))
+                [snapshot] = await stack.enter_async_context(self.datasets.temporary_snapshots(dataset_name(line)))
                 await backups.save(snapshot, base, file)
                 base = snapshot
 
@@ -208,10 +211,10 @@ class Zfs(RecoverableDriver, StreamingDriver):
     async def set_quota(self, volume: Volume, size: int) -> None:
         use_refquota = self._uses_refquota(volume.config)
         reserve = is_true(self._volume_setting(volume.config, "zfs.reserve_space"))
-        await self._datasets.limit(_name_of(volume), size, use_refquota=use_refquota, reserve=reserve)
+        await self.datasets.limit(dataset_name(volume), size, use_refquota=use_refquota, reserve=reserve)
 
     async def usage(self, volume: Volume) -> int | None:
-        return await self._datasets.usage(_name_of(volume), use_refquota=self._uses_refquota(volume.config))
+        return await self.datasets.usage(dataset_name(volume), use_refquota=self._uses_refquota(volume.config))
 
     def _uses_refquota(self, config: Mapping[str, str]) -> bool:
         """Return whether a volume's quota excludes snapshots (`zfs.use_refquota`)."""
@@ -221,7 +224,7 @@ class Zfs(RecoverableDriver, StreamingDriver):
         return config.get(key) or self.config.get(f"volume.{key}", "")
 
 
-def _name_of(volume: Volume) -> str:
+def dataset_name(volume: Volume) -> str:
     """Return a volume's relative dataset name. Snapshots of all containers are siblings, named CONTAINER:SNAPSHOT."""
     return f"{DIRECTORIES[volume.kind][0]}/{volume.name.replace('/', ':', 1)}"
 

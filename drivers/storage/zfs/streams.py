@@ -33,7 +33,7 @@ async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes
             deleted meanwhile, which renames the shared snapshots.
     """
     async with datasets.temporary_snapshots(*names) as ends:
-        steps = await _plan(datasets, ends)
+        steps = plan(ends, *await _lineage(datasets))
         numbers = {_dataset(end): number for number, end in enumerate(ends)}
         sent: dict[str | None, int | None] = {None: None}
         for number, (snapshot, _base) in enumerate(steps):
@@ -47,13 +47,21 @@ async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes
                     yield bytes(block)
 
 
-async def _plan(datasets: Datasets, ends: Sequence[str]) -> list[tuple[str, str | None]]:
+async def is_ancestor(datasets: Datasets, base: str, snapshot: str) -> bool:
+    """Return whether `snapshot` can be sent as the difference from the snapshot `base`."""
+    origins, created = await _lineage(datasets)
+    fork = _ancestry(snapshot, origins, created).get(_dataset(base))
+    return fork is not None and base in created and created[base] <= created[fork]
+
+
+async def _lineage(datasets: Datasets) -> tuple[dict[str, str], dict[str, int]]:
+    """Return the origin of each dataset, and the creation transaction number of each snapshot."""
     listing = await zfs(
         "list", "-H", "-p", "-r", "-t", "filesystem,snapshot", "-o", "name,origin,createtxg", datasets.base
     )
     origins = {name: origin for name, origin, _moment in listing if "@" not in name}
     created = {name: int(moment) for name, _origin, moment in listing if "@" in name}
-    return plan(ends, origins, created)
+    return origins, created
 
 
 def plan(ends: Sequence[str], origins: Mapping[str, str], created: Mapping[str, int]) -> list[tuple[str, str | None]]:

@@ -1,0 +1,84 @@
+"""Standby replicas on btrfs.
+
+Each set is a permanent staging subvolume, because `btrfs receive` sees nothing else in its sandbox and must find the
+parent there. Each copy is a directory in it, with the volume's subvolume and its nested subvolumes side by side.
+"""
+
+import json
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from contextlib import aclosing
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import Driver, Volume
+from lxdnode.drivers.storage.btrfs import nesting, staging, streams, subvolumes
+from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
+from lxdnode.drivers.storage.replicas import Replicas
+
+_PREFIX = ".replica-"
+_TOP = "0"
+"""Name of the volume's own subvolume in a copy."""
+_LAYOUT = "nested.json"
+"""The list of a received copy's nested subvolumes. It is written last, and so marks the copy as complete."""
+
+
+class BtrfsReplicas(Replicas):
+    """The replicas in a btrfs pool."""
+
+    def __init__(self, pool: Driver) -> None:
+        self._pool = pool
+
+    def _area(self, set_name: str) -> staging.StagingArea:
+        return staging.StagingArea(self._pool, _PREFIX + set_name)
+
+    async def _created_area(self, set_name: str) -> staging.StagingArea:
+        if not (area := self._area(set_name)).path.exists():
+            await self._pool.create_volume(area.volume())
+        return area
+
+    async def sets(self) -> set[str]:
+        return {area.name.removeprefix(_PREFIX) for area in staging.with_prefix(self._pool, _PREFIX)}
+
+    async def names(self, set_name: str) -> set[str]:
+        return {file.parent.name for file in await trio.Path(self._area(set_name).path).glob(f"*/{_LAYOUT}")}
+
+    async def capture(self, set_name: str, name: str, volume: Volume) -> None:
+        await self._pool.copy_volume(volume, (await self._created_area(set_name)).volume(Path(name, _TOP)))
+
+    async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
+        area = self._area(set_name)
+        copy, base = area.path / name / _TOP, area.path / parent / _TOP if parent else None
+        layout = await area.split([copy], lambda _layout: True)
+        yield streams.encode_layout(layout)
+        for path, parent_path in await trio.to_thread.run_sync(staging.prepare_for_send, [copy], [base], layout):
+            async with aclosing(streams.send(path, parent_path)) as blocks:
+                async for block in blocks:
+                    yield block
+
+    async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
+        area = await self._created_area(set_name)
+        _paths, [nested] = await streams.receive(chunks, area.path, name, 1)
+        unfinished = trio.Path(area.path, name, f".{_LAYOUT}")
+        await unfinished.write_text(json.dumps(nested))
+        await trio.to_thread.run_sync(subvolumes.sync, area.path)
+        await unfinished.rename(unfinished.with_name(_LAYOUT))
+        await fsutil.sync_directories(area.path / name)
+
+    async def promote(self, set_name: str, name: str, volume: Volume) -> None:
+        area = self._area(set_name)
+        listed = json.loads(await trio.Path(area.path, name, _LAYOUT).read_text())
+        nested = [NestedSubvolume(*fields) for fields in listed]
+        path = await self._pool.copy_volume(area.volume(Path(name, _TOP)), volume)
+        parts = {subvolume: staging.extracted_path(area.path / name / _TOP, subvolume) for subvolume in nested}
+        await trio.to_thread.run_sync(nesting.insert_nested, path, parts)
+
+    async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
+        area = self._area(set_name)
+        for copy in await trio.Path(area.path).glob("*"):
+            if copy.name not in kept:
+                await (copy / _LAYOUT).unlink(missing_ok=True)
+                await fsutil.remove(Path(copy))
+        if not kept and area.path.exists():
+            await self._pool.delete_volume(area.volume())

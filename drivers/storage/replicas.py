@@ -1,0 +1,50 @@
+"""The interface to the read-only copies of volumes from which a container's standby replica is made.
+
+A copy has a random name, which it keeps on the receiving host. A copy that both hosts have is the parent of the next
+incremental stream.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
+
+from lxdnode.drivers.storage.base import Volume
+
+
+class Replicas(ABC):
+    """The read-only copies in one pool on this host. Methods raise `DriverError`.
+
+    Copies are grouped into sets. The names of sets and copies contain only letters, digits and hyphens. Calls for one
+    set must not run concurrently.
+    """
+
+    @abstractmethod
+    async def sets(self) -> set[str]:
+        """Return the names of the sets that have any data."""
+
+    @abstractmethod
+    async def names(self, set_name: str) -> set[str]:
+        """Return the names of the copies in a set that were received completely."""
+
+    @abstractmethod
+    async def capture(self, set_name: str, name: str, volume: Volume) -> None:
+        """Create a copy of a volume's current state. This is atomic, and takes no space."""
+
+    @abstractmethod
+    def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
+        """Stream a captured copy, once.
+
+        Args:
+            parent: A copy that the receiver has, or "". The stream is complete if that copy is missing or unrelated.
+        """
+
+    @abstractmethod
+    async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
+        """Create a copy from the output of `send` on a trusted host. It is on disk when this returns."""
+
+    @abstractmethod
+    async def promote(self, set_name: str, name: str, volume: Volume) -> None:
+        """Create a writable volume from a received copy. After a crash, delete the volume and repeat the call."""
+
+    @abstractmethod
+    async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
+        """Delete all copies of a set, including incomplete ones, except those named in `kept`."""

@@ -1,0 +1,94 @@
+"""Standby replicas on ZFS.
+
+A copy is a ZFS snapshot named `replica-SET.NAME`. A captured one is on the volume's dataset. A received one has a
+dataset of its own, which is a clone of its parent, so that any copy can be kept or deleted independently. Snapshots are
+found by their name alone, because deleting a dataset moves them to its clones.
+"""
+
+import re
+import subprocess
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from contextlib import aclosing
+
+from lxdnode.drivers import command
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.zfs import streams
+from lxdnode.drivers.storage.zfs.datasets import zfs
+from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
+
+_SNAPSHOT = re.compile(r".*@replica-([\w-]+)\.([\w-]+)")
+_DATASET = re.compile(r"images/\.replica-([\w-]+)\.([\w-]+)")
+_COMPLETE, _INCREMENTAL = b"c", b"i"
+"""The first byte of a stream."""
+
+
+class ZfsReplicas(Replicas):
+    """The replicas in a ZFS pool."""
+
+    def __init__(self, pool: Zfs) -> None:
+        self._pool = pool
+        self._datasets = pool.datasets
+
+    async def _snapshots(self) -> dict[tuple[str, str], str]:
+        """Return the full name of each copy's snapshot by (set, name), except those that await their last clone."""
+        listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self._datasets.base)
+        matches = (_SNAPSHOT.fullmatch(name) for name, is_deferred in listing if is_deferred == "off")
+        return {(match[1], match[2]): match[0] for match in matches if match}
+
+    async def _snapshot(self, set_name: str, name: str) -> str:
+        if (snapshot := (await self._snapshots()).get((set_name, name))) is None:
+            raise DriverError(f'The replica "{name}" is missing from storage pool "{self._pool.pool}"')
+        return snapshot
+
+    async def _received(self) -> set[tuple[str, str]]:
+        return {(match[1], match[2]) for match in map(_DATASET.fullmatch, await self._datasets.all()) if match}
+
+    async def sets(self) -> set[str]:
+        return {set_name for set_name, _name in {*await self._snapshots(), *await self._received()}}
+
+    async def names(self, set_name: str) -> set[str]:
+        return {name for own, name in await self._received() & (await self._snapshots()).keys() if own == set_name}
+
+    async def capture(self, set_name: str, name: str, volume: Volume) -> None:
+        await zfs("snapshot", f"{self._datasets.path(dataset_name(volume))}@replica-{set_name}.{name}")
+
+    async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
+        snapshot, base = await self._snapshot(set_name, name), (await self._snapshots()).get((set_name, parent))
+        options = ("-i", base) if base and await streams.is_ancestor(self._datasets, base, snapshot) else ()
+        yield _INCREMENTAL if options else _COMPLETE
+        argv = ("zfs", "send", *options, snapshot)
+        async with command.running(*argv, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
+            async for block in tar_transfer.blocks(process):
+                yield bytes(block)
+
+    async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
+        first = await anext(chunks, b"")
+        options = ("-o", f"origin={await self._snapshot(set_name, parent)}") if first[:1] == _INCREMENTAL else ()
+        snapshot = f"{self._datasets.path(dataset_name(_holder(set_name, name)))}@replica-{set_name}.{name}"
+        argv = ("zfs", "receive", "-u", *options, snapshot)
+        async with (
+            command.running(*argv, name=f"receiving {snapshot}", stdin=subprocess.PIPE) as process,
+            aclosing(tar_transfer.prepend(first[1:], chunks)) as stream,
+        ):
+            await tar_transfer.feed(process, stream)
+
+    async def promote(self, set_name: str, name: str, volume: Volume) -> None:
+        await zfs("clone", await self._snapshot(set_name, name), self._datasets.path(dataset_name(volume)))
+        await self._pool.activate(volume)
+
+    async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
+        for own, name in await self._received():
+            if own == set_name and name not in kept:
+                await self._pool.delete_volume(_holder(set_name, name))
+        snapshots = (await self._snapshots()).items()
+        await self._datasets.release_snapshots(
+            [snapshot for (own, name), snapshot in snapshots if own == set_name and name not in kept]
+        )
+
+
+def _holder(set_name: str, name: str) -> Volume:
+    """Return the dataset of a received copy. As an image volume, it is neither mounted nor listed as an orphan."""
+    return Volume(Kind.IMAGE, f".replica-{set_name}.{name}")

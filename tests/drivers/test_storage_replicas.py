@@ -1,0 +1,104 @@
+"""Incremental replication of volumes between two pools, on btrfs and ZFS."""
+
+import os
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Driver, Volume
+from lxdnode.drivers.storage.btrfs import subvolumes
+from lxdnode.drivers.storage.registry import find, replicas_of
+from lxdnode.drivers.storage.replicas import Replicas
+from tests.harness.requirements import require_zfs
+from tests.harness.sample_volumes import C1, C2, SNAPSHOT
+
+LARGE = 4 << 20
+
+
+@pytest.fixture(params=["btrfs", pytest.param("zfs", marks=pytest.mark.lab)])
+async def pools(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Driver]]:
+    if request.param == "zfs":
+        require_zfs()
+    created = []
+    for name in ("lxdn-here", "lxdn-there"):
+        (state := tmp_path / name).mkdir()
+        created.append(find(request.param)(state, name, await find(request.param)(state, name, {}).create()))
+    yield created
+    for pool in created:
+        await pool.delete()
+
+
+def replicas(pool: Driver) -> Replicas:
+    result = replicas_of(pool)
+    assert result is not None
+    return result
+
+
+async def transfer(pools: list[Driver], volume: Volume, name: str, parent: str, limit: float = float("inf")) -> int:
+    """Replicate a volume, cutting the stream off after `limit` bytes, and return the stream's size."""
+    sender, receiver = map(replicas, pools)
+    sizes = list[int]()
+
+    async def counted(blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+        async for block in blocks:
+            if sum(sizes) > limit:
+                raise DriverError("the connection broke")
+            sizes.append(len(block))
+            yield block
+
+    await sender.capture("out", name, volume)
+    async with aclosing(sender.send("out", name, parent)) as blocks, aclosing(counted(blocks)) as stream:
+        await receiver.receive("in", name, parent, stream)
+    return sum(sizes)
+
+
+async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(pools: list[Driver]) -> None:
+    here, there = pools
+    path, large = await here.create_volume(C1), os.urandom(LARGE)
+    if here.capabilities.subvolumes:
+        subvolumes.create(path / "nested")
+    (path / "nested").mkdir(exist_ok=True)
+    (path / "nested/large").write_bytes(large)
+    assert await transfer(pools, C1, "a", "") > LARGE
+    (path / "note").write_text("snapshot")
+    await here.copy_volume(C1, SNAPSHOT)
+    (path / "note").write_text("b")
+    assert await transfer(pools, SNAPSHOT, "s", "a") < LARGE / 8
+    assert await transfer(pools, C1, "b", "a") < LARGE / 8
+    await replicas(here).prune("out", {"b"})
+    await replicas(there).prune("in", {"s", "b"})
+
+    (path / "more").write_bytes(os.urandom(LARGE))
+    with pytest.raises(DriverError):
+        await transfer(pools, C1, "c", "b", LARGE / 2)
+    assert await replicas(there).names("in") == {"s", "b"}
+    await replicas(there).prune("in", {"s", "b"})
+    (path / "more").unlink()
+    (path / "note").write_text("d")
+    assert await transfer(pools, C1, "d", "b") < LARGE / 8
+    await replicas(there).prune("in", {"s", "d"})
+
+    await replicas(there).promote("in", "d", C1)
+    await replicas(there).promote("in", "s", SNAPSHOT)
+    await replicas(there).prune("in")
+    assert not await replicas(there).sets()
+    assert (there.path(C1) / "nested/large").read_bytes() == large
+    assert (there.path(C1) / "note").read_text() == "d"
+    (there.path(C1) / "note").write_text("writable")
+    async with there.mounted(SNAPSHOT) as snapshot:
+        assert (snapshot / "note").read_text() == "snapshot"
+    assert set(await there.list_local_volumes()) == {C1, SNAPSHOT}
+
+
+async def test_unrelated_parent_leads_to_a_complete_stream(pools: list[Driver]) -> None:
+    here, there = pools
+    for volume, name, parent in ((C1, "a", ""), (C2, "b", "a")):
+        (await here.create_volume(volume) / name).write_text(name)
+        await transfer(pools, volume, name, parent)
+    await replicas(there).promote("in", "b", C2)
+    assert [file.name for file in there.path(C2).iterdir()] == ["b"]
+    await replicas(here).prune("out")
+    assert not await replicas(here).sets()
