@@ -312,6 +312,7 @@ ADDITIONAL = (
     Extension("clustering_evacuation", "full"),
     Extension("clustering_evacuation_live", "full"),
     Extension("cluster_migration_inconsistent_copy", "full"),
+    Extension("cluster_healing", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -42,6 +42,8 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs
+from lxdnode.node.instances.failover import monitor as failover_monitor
+from lxdnode.node.instances.failover import policy as failover_policy
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import ContainerManager
 from lxdnode.node.local_state import LocalState
@@ -62,6 +64,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.applied_index import read_watermark
 from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.trio_util import run_until
@@ -153,8 +156,9 @@ class _Daemon:
                 await self._wait_for_shutdown(node)
                 self._notifier.send("STOPPING=1", "STATUS=Shutting down")
                 if node.shutdown.is_set():
-                    await voters.hand_over(node, sessions.current)
-                network.close(network.addresses)
+                    await voters.hand_over(node)
+                if not (node.shutdown.is_set() and parts.containers.failover.has_replicated_containers):
+                    network.close(network.addresses)
                 await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
         finally:
@@ -163,7 +167,7 @@ class _Daemon:
 
     def _node(self, opened: RaftNode, own: KeyPair, nursery: trio.Nursery) -> Node:
         """Build the daemon state that all services share."""
-        store = Store(opened, opened.identity.member, admission.check_transaction)
+        store = Store(opened, opened.identity.member, _admit)
         self._peers = Peers(self._directory, store)
         view = store.view()
         presented = own
@@ -220,7 +224,7 @@ class _Daemon:
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             departure=ClusterLeave(node, sessions, endpoints, resources),
             recovery=Recovery(node, sessions, resources),
-            warnings=Warnings(RunningDaemon(node, storage, containers.runner.range)),
+            warnings=Warnings(RunningDaemon(node, storage, containers.runner.range, containers.failover)),
             unknown=Orphans(node, resources),
         )
 
@@ -311,10 +315,19 @@ class _Daemon:
         """
         if parts.node.shutdown.is_set():
             await parts.containers.boot.stop_all()
+            await parts.containers.failover.shut_down()
             await parts.networks.shut_down()
             await parts.storage.shut_down()
+        else:
+            await parts.containers.runner.lease.extend_for_restart()
         await parts.node.log.transfer_leadership()
         await server.drain(DRAIN_TIMEOUT)
+
+
+def _admit(tx: Tx) -> None:
+    """Check the rules that hold for every transaction, whichever request it comes from."""
+    admission.check_transaction(tx)
+    failover_policy.check_transaction(tx)
 
 
 def _followers(parts: Services) -> tuple[RaftTask, ...]:
@@ -328,6 +341,9 @@ def _followers(parts: Services) -> tuple[RaftTask, ...]:
         parts.cluster.removals.run_cleanup,
         partial(voters.run, node, parts.cluster.removals),
         partial(upgrade.run, node),
+        node.members.send_reports,
+        parts.containers.runner.lease.run,
+        partial(failover_monitor.run, node),
         health.watch_clocks,
         partial(health.watch_presence, node),
         partial(resync.persist_membership, node.local_state),
@@ -353,6 +369,7 @@ def _host_followers(parts: Services) -> tuple[RaftTask, ...]:
         parts.storage.backups.expire,
         parts.storage.scheduler.run,
         parts.containers.scheduler.run,
+        parts.containers.failover.run,
         parts.containers.recovery_writer.run,
         parts.storage.streams.move_cache.expire,
         parts.networks.finalize_abandoned,

@@ -19,6 +19,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import states
+from lxdnode.node.instances.failover import policy as failover_policy
+from lxdnode.node.instances.failover import status as failover_status
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Container, Status
 from lxdnode.node.members.db import check_not_evacuated, name_of
@@ -65,7 +67,10 @@ _ACTIONS = {
 async def show_state(request: ApiRequest) -> Response:
     """Get a container's runtime state and resource usage."""
     container = await find_local_container(request)
-    return sync(await states.read(request.services.containers.runner, container))
+    state, view = await states.read(request.services.containers.runner, container), request.node.store.view()
+    if failover_policy.is_requested(view, container.container):
+        state["failover"] = failover_status.status_of(view, container)
+    return sync(state)
 
 
 @blueprint.api_route("PUT", "/1.0/instances/<name>/state", permission=Permission.PROJECT, body=StatePut)

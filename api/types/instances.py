@@ -5,6 +5,8 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.node.instances.failover.status import FailoverStatus
+
 Devices = dict[str, dict[str, str]]
 
 
@@ -212,7 +214,10 @@ class Snapshot(msgspec.Struct):
 
 
 class State(msgspec.Struct):
-    """A container's runtime state and resource usage. `network` is null if it is not running."""
+    """A container's runtime state and resource usage. `network` is null if it is not running.
+
+    `failover` is present only with `cluster.failover=true`.
+    """
 
     status: str
     status_code: int
@@ -222,3 +227,4 @@ class State(msgspec.Struct):
     pid: int
     processes: int
     cpu: dict[str, int]
+    failover: FailoverStatus | msgspec.UnsetType = msgspec.UNSET

@@ -12,6 +12,7 @@ from lxdnode.node.cli.completion import completion
 from lxdnode.node.cli.daemon import daemon, shutdown, version, waitready
 from lxdnode.node.cli.database import store
 from lxdnode.node.cli.doctor import doctor
+from lxdnode.node.cli.failover import failover
 from lxdnode.node.cli.history import history
 from lxdnode.node.cli.init import init
 from lxdnode.node.cli.orphans import adopt, forget
@@ -36,7 +37,7 @@ def lxd_node() -> None:
 
 for command in (
     *(daemon, init, waitready, shutdown, version, certificate),
-    *(cluster, history, store, doctor, adopt, forget, completion),
+    *(cluster, failover, history, store, doctor, adopt, forget, completion),
 ):
     lxd_node.add_command(command)
 for command in (recovery.recover, recovery.backup, recovery.restore, cluster_certificate):

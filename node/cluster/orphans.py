@@ -23,10 +23,13 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations as container_name_reservations
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.backups.format import BackupInstance
-from lxdnode.node.instances.records import CONTAINERS, KIND, find_qualified, overlay
+from lxdnode.node.instances.failover.db import DIVERGED
+from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, find_qualified, overlay
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids
+from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.members.db import name_of
+from lxdnode.node.profiles.instance_keys import FAILOVER
 from lxdnode.node.projects.records import find_project, project_names, split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
@@ -34,6 +37,9 @@ from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
+
+_HAS_IDENTITY = {"hwaddr", "ipv4.address", "ipv6.address", "host_name"}
+"""The keys of a NIC that two containers cannot share."""
 
 
 class OrphanResult(msgspec.Struct):
@@ -208,7 +214,7 @@ class Orphans:
             return self._write_snapshot(tx, orphan, recovered.project, recovered.volume, recovered.record)
         project, name = split_qualified(orphan.volume.name)
         _check_project_exists(tx, project)
-        saved = _adapt_to_cluster(tx, project, recovered.record, orphan.pool)
+        saved = _adapt_to_cluster(tx, project, recovered.record, orphan.pool, name)
         keys, description = recovered.root_volume.user_keys, recovered.root_volume.description
         if orphan.volume.kind is Kind.SNAPSHOT:
             id = self._parent_container_id(tx, orphan)
@@ -272,9 +278,29 @@ def _check_project_exists(view: View, project: str) -> None:
         raise NodeError(f'its project does not exist: run "lxc project create {project}", then adopt this volume')
 
 
-def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str) -> BackupInstance:
+def _as_separate_container(saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
+    """Keep the data that a failover has left behind from competing with the container, which runs elsewhere.
+
+    It gets none of that container's addresses and ports, and its disks refer to the volumes that were left with it.
+    """
+    _original, marker, time = name.partition("/")[0].rpartition(DIVERGED)
+    if not marker:
+        return saved
+    config = {key: value for key, value in saved.config.items() if not key.endswith(".hwaddr") and key != UUID}
+    devices = dict(saved.devices)
+    for key, device in expanded.items():
+        if device.get("type") == "proxy" or (device.get("type") == "nic" and _HAS_IDENTITY & device.keys()):
+            devices[key] = {"type": "none"}
+        elif device.get("pool") and device.get("source"):
+            devices[key] = device | {"source": device["source"] + marker + time}
+    config |= {FAILOVER: "false", "boot.autostart": "false"}
+    return msgspec.structs.replace(saved, config=config, devices=devices)
+
+
+def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str, name: str) -> BackupInstance:
     """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
     names = [name for name in saved.profiles if profile_ids(tx, project, [name])]
     existing = [profile for _, profile in find_profiles_for_create(tx, project, names)]
-    devices = snapshot_db.with_root_pool(saved.devices, overlay(existing, {}, saved.devices)[1], pool)
-    return msgspec.structs.replace(saved, profiles=names, devices=devices)
+    expanded = overlay(existing, {}, saved.devices)[1]
+    devices = snapshot_db.with_root_pool(saved.devices, expanded, pool)
+    return _as_separate_container(msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)

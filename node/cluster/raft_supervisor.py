@@ -24,9 +24,6 @@ from lxdnode.raft.storage.log import AppliedWatermark, Identity
 RaftTask = Callable[[RaftNode], Awaitable[None]]
 Dial = Callable[[int], Awaitable[trio.abc.Stream]]
 
-_REPORT_INTERVAL = 2.0
-"""Seconds between readings of the available memory, which is sent with the heartbeats."""
-
 
 class RaftSession:
     """One running Raft node, and the background tasks that depend on it once it is the current one."""
@@ -37,7 +34,6 @@ class RaftSession:
         self._scope = trio.CancelScope()
         self._inner: trio.Nursery | None = None
         self._tasks_started = False
-        self._is_stopping = False
         self._ended = trio.Event()
 
     async def start(self) -> None:
@@ -51,20 +47,9 @@ class RaftSession:
                     await self._inner.start(self.log.run)
                     # Started here, so that it also runs during a resynchronization.
                     self._inner.start_soon(health.watch_disk_space, self.log)
-                    self._inner.start_soon(self._refresh_report)
                     task_status.started()
         finally:
             self._ended.set()
-
-    async def _refresh_report(self) -> None:
-        while True:
-            await trio.sleep(_REPORT_INTERVAL)
-            self.log.report(local_report(self._is_stopping))
-
-    def announce_shutdown(self) -> None:
-        """Tell the other members that this one is shutting down, so that the leader replaces it as a voter."""
-        self._is_stopping = True
-        self.log.report(local_report(stopping=True))
 
     def start_tasks(self, tasks: Sequence[RaftTask]) -> None:
         """Start the tasks that depend on this Raft node, at most once.

@@ -6,7 +6,6 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node.cluster.raft_supervisor import RaftSession
 from lxdnode.node.cluster.remove_member import MemberRemovals
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import find_member
@@ -72,7 +71,7 @@ def _is_dispensable_witness(node: Node, raft: RaftNode) -> bool:
     return voters <= healthy and not all(is_witness(view, number) for number in voters)
 
 
-async def hand_over(node: Node, session: RaftSession) -> None:
+async def hand_over(node: Node) -> None:
     """Before the host shuts down, wait briefly until a spare has taken over this member's vote, if there is one."""
 
     def is_done() -> bool:
@@ -81,7 +80,7 @@ async def hand_over(node: Node, session: RaftSession) -> None:
         # An even number of voters means that the spare has been promoted, and a demotion follows.
         return node.member not in voters or (not spares and len(voters) % 2 == 1)
 
-    session.announce_shutdown()
+    node.members.announce_shutdown()
     if len(node.log.status().members.voters) > 1:
         with trio.move_on_after(HAND_OVER_TIMEOUT):
             await node.log.wait_until(lambda: is_done() or bool(node.log.status().missing))

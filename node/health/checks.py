@@ -10,7 +10,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
-from lxdnode.node.health import cluster_checks, host_checks, resource_checks
+from lxdnode.node.health import cluster_checks, failover_checks, host_checks, resource_checks
 from lxdnode.node.health.findings import Context, Finding, Report, Skip
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.store.tables import View
@@ -42,6 +42,7 @@ CHECKS: dict[str, Check] = {
     "clocks": cluster_checks.check_clocks,
     "image-copies": cluster_checks.check_image_copies,
     "certificates": _in_thread(cluster_checks.check_certificates),
+    "failover": failover_checks.check_failover,
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.tables import View
@@ -55,6 +56,7 @@ class RunningDaemon:
     node: Node
     storage: Storage
     id_range: Range | None
+    failover: Failover
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,8 @@ from lxdnode.raft.history.files import Chunk, HistoryEntry
 from lxdnode.raft.storage.disk import Disk
 
 HIDDEN = "(hidden)"
+REPLICATION = "replication"
+"""The author of the frequent updates of standby replicas, which are shown only if that author is asked for."""
 MAX_SHOWN_BYTES = 16 * 1024
 """For records larger than this many bytes, the history shows only the size."""
 MAX_ENTRIES = 1000
@@ -205,7 +207,7 @@ def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
         render(entry.index, position, transaction, before)
         for position, (transaction, before) in enumerate(entry.transactions())
         if query.since_at <= transaction.at <= query.until_at
-        and query.author in ("", transaction.author)
+        and (query.author == transaction.author or (not query.author and transaction.author != REPLICATION))
         and (not query.object or _concerns(transaction, query))
     ]
 

@@ -21,6 +21,8 @@ from lxdnode.drivers.storage.keys import default_size, known_volume_keys
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances import cloud_init, ip_allocations, name_reservations, unsupported_keys, validation, volatile
 from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.failover import policy as failover_policy
+from lxdnode.node.instances.failover.records import REPLICAS, replicas_of
 from lxdnode.node.instances.records import (
     CONTAINERS,
     FROZEN,
@@ -42,7 +44,7 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, FAILOVER
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
@@ -170,6 +172,8 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
     tx.put(CONTAINERS, id, container)
     tx.put(STATUS, id, Status(volatile=volatile_keys))
     _update_references(tx, id, set(), _references(tx, container))
+    if FAILOVER not in wanted.source_config[0]:  # A backup must be restorable anywhere.
+        failover_policy.check(tx, id)
     return container
 
 
@@ -425,6 +429,8 @@ def mark_deleting(tx: Tx, id: str) -> None:
     if is_true(instance.config.get("security.protection.delete")):
         raise NodeError("Container is protected from deletion: unset security.protection.delete first")
     tx.put(CONTAINERS, id, msgspec.structs.replace(instance.container, phase="deleting"))
+    for member, replica in list(replicas_of(tx, id)):
+        tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)
 
 
 def delete_records(tx: Tx, id: str) -> None:

@@ -38,6 +38,7 @@ class StartSpec:
         apparmor: The host's AppArmor support. The instance's profile is already loaded.
         stateful: Restore the instance's checkpoint instead of booting it.
         held: Leave the restored processes frozen.
+        permit: A file that must still exist when the first process has been created, or the start must fail.
     """
 
     rootfs: Path
@@ -47,6 +48,7 @@ class StartSpec:
     apparmor: AppArmor
     stateful: bool
     held: bool
+    permit: Path | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -237,6 +239,9 @@ class InstanceDriver(DeviceRuleWriter, Protocol):
 
     async def find_all(self) -> Mapping[str, RunningInstance]:
         """Return all running instances by name, including those that a previous daemon process started."""
+
+    def cgroup_name(self, id: str, name: str) -> str:
+        """Return the name of the cgroup in which an instance's processes are started."""
 
     async def remove_cgroups(self, id: str, name: str) -> None:
         """Remove the cgroups of an instance that stopped while the daemon was down."""

@@ -48,7 +48,7 @@ _LONG_ACTIONS = COPY_ACTIONS | {"move", "refresh", "restore", "stop", "restart"}
 """Lock actions whose duration depends on the amount of data, on another server or on the guest."""
 _LOCK_TIMEOUT = 10.0
 """Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
-_STATE_CHANGES = {"start", "stop", "restart", "freeze", "unfreeze"}
+STATE_CHANGES = {"start", "stop", "restart", "freeze", "unfreeze"}
 
 
 class Lifecycle:
@@ -440,6 +440,10 @@ class Lifecycle:
 
     async def _handle_exit(self, id: str, live: ContainerHandle) -> None:
         name, status = live.running.name, self._node.store.view().get(STATUS, id)
+        if id in self.runner.lease.fence.fenced():
+            logger.warning("container was killed because this member's lease has expired", container=name)
+            await self.runner.reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
+            return
         if status and status.stopped_for and live.target != "reboot":  # An earlier daemon process began the shutdown.
             await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
             return
@@ -504,7 +508,7 @@ class Lifecycle:
                     pass
         if (holder := self._node.locks.holder(id)) is not None:
             raise _busy_error(holder)
-        if action not in _STATE_CHANGES:
+        if action not in STATE_CHANGES:
             self.check_not_pinned(id)
         if self._get(id).container.phase == "moving":
             raise _busy_error("move")

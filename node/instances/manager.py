@@ -13,6 +13,8 @@ from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
+from lxdnode.node.instances.failover import db as failover_db
+from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.instances.intents import MOVES, VOLUMES, containers_with_intents, drop_taken_over_intents
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migrations.manager import Migrations
@@ -59,6 +61,7 @@ class ContainerManager:
         self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.moves))
         self.refreshes = Refreshes(node, storage, self.lifecycle)
         self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes)
+        self.failover = Failover(node, storage, self.lifecycle)
 
     async def run(
         self,
@@ -133,6 +136,7 @@ class ContainerManager:
         for id, container in tx.all(CONTAINERS):
             if container.member == number:
                 db.delete_records(tx, id)
+        failover_db.remove_member(tx, number)
 
     def keep_unknown(self, view: View) -> None:
         """Delete the volume and move recovery records of containers that the incoming database `view` lacks.

@@ -28,6 +28,7 @@ from lxdnode.node.store.tables import View
 from lxdnode.raft.node import RaftNode
 
 GROUP_PREFIX = "@"
+EVACUATED = "is evacuated"
 _LIMIT = "limits.memory"
 _LOW_MEMORY = 0.1
 """A member with less than this share of its memory available is used only if all others are as short of it."""
@@ -139,7 +140,7 @@ def choose_member(
         if number in exclude or (among is not None and number not in among):
             continue
         reason = (
-            _unsuitable(view, member, workload)
+            unsuitable(view, member, workload)
             or _unscheduled(view, number, group)
             or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
             or (_lacks_memory(workload, memory.get(number)) if needs_memory else "")
@@ -168,7 +169,7 @@ def resolve_target(view: View, node: Node, workload: Workload, target: str, excl
     if target.startswith(GROUP_PREFIX):
         return choose_member(view, node, workload, group=target.removeprefix(GROUP_PREFIX), exclude=exclude)
     number = check_target(view, workload.project, member_db.resolve_target(view, target))
-    if reason := _unsuitable(view, member_db.get_by_name(view, target), workload):
+    if reason := unsuitable(view, member_db.get_by_name(view, target), workload):
         raise Invalid(f"Cannot move the container: {target} {reason}")
     return number
 
@@ -208,7 +209,7 @@ def _closed(view: View, project: str, number: int) -> str:
     settings = settings_of(view, number)
     if settings.is_witness:
         return "is a witness"
-    return "is evacuated" if settings.evacuated else _outside_project(view, project, number)
+    return EVACUATED if settings.evacuated else _outside_project(view, project, number)
 
 
 def _outside_project(view: View, project: str, number: int) -> str:
@@ -218,7 +219,8 @@ def _outside_project(view: View, project: str, number: int) -> str:
     return ""
 
 
-def _unsuitable(view: View, member: Member, workload: Workload) -> str:
+def unsuitable(view: View, member: Member, workload: Workload) -> str:
+    """Return why a member cannot run a container even if it is named as the target, or "" if it can."""
     if reason := _closed(view, workload.project, member.number):
         return reason
     if workload.architecture and member.architecture and workload.architecture not in runnable_on(member.architecture):

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import msgspec
+import trio
 
 from lxdnode.drivers.hardware import memory as host_memory
 from lxdnode.node.members.db import members
@@ -15,9 +16,12 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.version import VERSION
 from lxdnode.raft.consensus.membership import VoterTraits, by_preference
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+from lxdnode.raft.node import RaftNode
 
 ONLINE, OFFLINE, BLOCKED, EVACUATED = "Online", "Offline", "Blocked", "Evacuated"
 DATABASE_ROLES = DATABASE_LEADER, DATABASE, DATABASE_STANDBY = "database-leader", "database", "database-standby"
+_REPORT_INTERVAL = 2.0
+"""Seconds between readings of the available memory, which is sent with the heartbeats."""
 REACHABLE_WITHIN = 2.0
 """A member counts as reachable if its last heartbeat was within this many seconds."""
 
@@ -28,6 +32,25 @@ class Members:
     def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
         self._settings = settings
+        self._is_stopping = False
+        self.lacks_lease = False
+        """Whether this member has protected containers, and has failed to renew their lease for a few seconds."""
+
+    async def send_reports(self, raft: RaftNode) -> None:
+        """Keep the report that is sent with this member's heartbeats current, until cancelled."""
+        while True:
+            raft.report(local_report(stopping=self._is_stopping, lacks_lease=self.lacks_lease))
+            await trio.sleep(_REPORT_INTERVAL)
+
+    def announce_shutdown(self) -> None:
+        """Tell the other members that this one is shutting down, so that the leader replaces it as a voter."""
+        self._is_stopping = True
+        self._store.log.report(local_report(stopping=True))
+
+    def without_lease(self) -> set[int]:
+        """Return the IDs of the members that report `lacks_lease`, for example because their disk is full."""
+        reports = self._store.log.reports().items()
+        return {number for number, report in reports if report and _flags_decoder.decode(report).lacks_lease}
 
     def role(self, member: Member) -> str:
         """Return a member's Raft role: leader, voter or spare."""
@@ -52,7 +75,7 @@ class Members:
     def stopping(self) -> set[int]:
         """Return the IDs of the members that have announced the shutdown of their host."""
         reports = self._store.log.reports().items()
-        return {number for number, report in reports if report and _shutdown_decoder.decode(report).stopping}
+        return {number for number, report in reports if report and _flags_decoder.decode(report).stopping}
 
     def reachable(self) -> set[int]:
         """Return the IDs of the members with a very recent heartbeat. Requests wait only for these members."""
@@ -114,22 +137,20 @@ class Memory(msgspec.Struct, frozen=True):
     memory_available: int = 0
 
 
-class _Shutdown(msgspec.Struct, frozen=True):
+class _Flags(msgspec.Struct, frozen=True):
     stopping: bool = False
+    lacks_lease: bool = False
 
 
-_shutdown_decoder = msgspec.msgpack.Decoder(_Shutdown)
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)
+_flags_decoder = msgspec.msgpack.Decoder(_Flags)
 _memory_decoder = msgspec.msgpack.Decoder(Memory)
 
 
-def local_report(stopping: bool = False) -> bytes:
-    """Return what this member sends with its heartbeats: its version, its memory, and whether it is shutting down."""
-    parts = (
-        DaemonVersion(VERSION, SCHEMA_VERSION),
-        Memory(host_memory.usable(), host_memory.available()),
-        _Shutdown(stopping),
-    )
+def local_report(*, stopping: bool = False, lacks_lease: bool = False) -> bytes:
+    """Return what this member sends with its heartbeats: its version, its memory and the given flags."""
+    memory = Memory(host_memory.usable(), host_memory.available())
+    parts = DaemonVersion(VERSION, SCHEMA_VERSION), memory, _Flags(stopping, lacks_lease)
     return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})
 
 

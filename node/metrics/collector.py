@@ -15,6 +15,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.failover import status as failover_status
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
@@ -82,6 +83,7 @@ class Metrics:
         self._add_daemon(samples)
         self._add_raft(samples)
         self._add_members(samples)
+        self._add_failover(samples)
         certificates = self._certificates()
 
         def finish() -> Samples:
@@ -147,6 +149,15 @@ class Metrics:
             samples.add("lxd_node_member_online", status in (ONLINE, EVACUATED), member.name)
             if member.number in skews:
                 samples.add("lxd_node_member_clock_skew_seconds", skews[member.number], member.name)
+
+    def _add_failover(self, samples: Samples) -> None:
+        view = self._node.store.view()
+        for instance in failover_status.requested(view, self._node.member):
+            status = failover_status.status_of(view, instance)
+            samples.add("lxd_node_failover_protected", status.status != "Unprotected", status.name, status.project)
+            if status.replica_age is not None:
+                labels = (status.name, status.project, status.standby)
+                samples.add("lxd_node_failover_replica_age_seconds", status.replica_age, *labels)
 
     def _certificates(self) -> list[tuple[str, str, str]]:
         """Return (type, fingerprint, PEM text) for this server's certificates and those in the trust store."""

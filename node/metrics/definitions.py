@@ -66,6 +66,18 @@ MEMBER_METRICS = (
     Metric("lxd_node_ready", "gauge", (), "1 if /readyz succeeds."),
     Metric("lxd_node_instances", "gauge", ("status",), "Containers on this member: running, frozen or stopped."),
     Metric("lxd_node_instances_unreadable", "gauge", (), "Running containers that are missing from this scrape."),
+    Metric(
+        "lxd_node_failover_protected",
+        "gauge",
+        ("name", "project"),
+        "For each of this member's containers with `cluster.failover=true`, 1 if it would fail over now.",
+    ),
+    Metric(
+        "lxd_node_failover_replica_age_seconds",
+        "gauge",
+        ("name", "project", "standby"),
+        "Age of the newest complete replica of one of this member's containers.",
+    ),
     Metric("lxd_node_member_online", "gauge", ("member",), "1 if a member is online, as in `lxc cluster list`."),
     Metric(
         "lxd_node_member_clock_skew_seconds",

@@ -10,6 +10,7 @@ from lxdnode.drivers.config import (
     Key,
     Table,
     anything,
+    between,
     boolean,
     cpus,
     integer,
@@ -29,6 +30,8 @@ from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_pattern
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""
 
+FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
+DEFAULT_FAILOVER_INTERVAL = 60
 SYSCTL = "linux.sysctl."
 _NAMESPACED_SYSCTLS = """
     net.* fs.mqueue.* kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni kernel.sem kernel.shm_rmid_forced
@@ -72,6 +75,17 @@ CONTAINER_KEYS = Table(
         ),
         Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this container's start"),
         Key("boot.autostart.priority", integer, "0", doc="Containers with a higher value start first"),
+        Key(FAILOVER, boolean, "false", live=True, doc="Restart the container on another member if its member fails"),
+        Key(
+            FAILOVER_INTERVAL,
+            between("replication interval", 5, 7 * 24 * 3600),
+            str(DEFAULT_FAILOVER_INTERVAL),
+            live=True,
+            doc="Seconds between replications of the container's btrfs and ZFS volumes to its standby",
+        ),
+        Key(
+            FAILOVER_STANDBY, live=True, doc="The member that should hold the replica; by default, the cluster chooses"
+        ),
         Key(
             "boot.host_shutdown_timeout",
             integer,

@@ -28,6 +28,7 @@ MOUNT_OPTIONS = "block.mount_options"
 _ISOLATED = "security.idmap.isolated"
 CLUSTER_GROUPS = "restricted.cluster.groups"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
+_MIN_REPLICATION_INTERVAL = 60
 _MAX_AUTOSTART_DELAY = 30
 """Seconds for which a container may delay the autostart of other projects' containers. A slow start can do the same."""
 _MAX_NICS = 16
@@ -124,6 +125,10 @@ def _is_long_delay(project: Project, value: str) -> bool:
         return True
 
 
+def _is_short_interval(project: Project, value: str) -> bool:
+    return not value.isdecimal() or int(value) < _MIN_REPLICATION_INTERVAL
+
+
 def _maps_other_ids(project: Project, value: str) -> bool:
     """Return whether `raw.idmap` maps host IDs outside `restricted.idmap.uid` and `restricted.idmap.gid`."""
     try:
@@ -150,7 +155,7 @@ KEY_RULES = {
     **_declare(
         _KeyRule(),
         """
-        boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate
+        boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate cluster.failover
         cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
@@ -206,6 +211,10 @@ KEY_RULES = {
     "boot.autostart.delay": _KeyRule(
         LOWLEVEL, _is_long_delay, f"Delays of more than {_MAX_AUTOSTART_DELAY} seconds are forbidden"
     ),
+    "cluster.failover.interval": _KeyRule(
+        LOWLEVEL, _is_short_interval, f"Intervals of less than {_MIN_REPLICATION_INTERVAL} seconds are forbidden"
+    ),
+    "cluster.failover.standby": _KeyRule(TARGET, reason="Choosing cluster members is forbidden"),
     "raw.idmap": _KeyRule(LOWLEVEL, _maps_other_ids),
     "security.nesting": _KeyRule("restricted.containers.nesting", _if_true, "Container nesting is forbidden"),
     "security.privileged": _KeyRule(_PRIVILEGE, _if_true, "Privileged containers are forbidden"),

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import hmac
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -50,6 +51,22 @@ def _minutes(value: str) -> None:
     _integer(value)
     if int(value) < 0:
         raise ValueError("the number of minutes must not be negative")
+
+
+HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watchdog_device"
+MIN_HEALING_THRESHOLD = 5
+
+
+@accepts("integer")
+def _healing_threshold(value: str) -> None:
+    _integer(value)
+    if value and int(value) != 0 and int(value) < MIN_HEALING_THRESHOLD:
+        raise ValueError(f"value must be 0, or at least {MIN_HEALING_THRESHOLD} seconds")
+
+
+def _watchdog(value: str) -> None:
+    if value and not re.fullmatch(r"/dev/watchdog\d*", value):
+        raise ValueError("value must be a watchdog device, such as /dev/watchdog")
 
 
 def _voters(value: str) -> None:
@@ -205,6 +222,14 @@ SERVER_KEYS = Table(
             extension="candid_config",
             doc="Seconds after which a login expires",
         ),
+        Key(
+            HEALING_THRESHOLD,
+            _healing_threshold,
+            "0",
+            live=True,
+            extension="cluster_healing",
+            doc="Seconds without quorum after which a member's protected containers are killed and fail over; 0 is off",
+        ),
         Key("cluster.history_days", _days, "30", live=True, doc="Days for which changes are kept in the history"),
         Key(
             "cluster.https_address",
@@ -252,6 +277,13 @@ SERVER_KEYS = Table(
             live=True,
             extension="clustering",
             doc="Seconds without a heartbeat after which a member counts as offline",
+        ),
+        Key(
+            WATCHDOG_DEVICE,
+            _watchdog,
+            live=True,
+            member=True,
+            doc="Hardware watchdog, such as /dev/watchdog, that resets the host if it cannot fence its containers",
         ),
         Key(
             "core.debug_address",
@@ -429,6 +461,7 @@ METRICS_AUTHENTICATION = "core.metrics_authentication"
 EXTRA_KEYS = frozenset(
     {
         "cluster.max_standby",
+        HEALING_THRESHOLD,
         IMAGE_COPIES,
         JOIN_TOKEN_EXPIRY,
         DEFAULT_ARCHITECTURE,

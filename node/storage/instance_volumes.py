@@ -294,7 +294,7 @@ class Storage(Pools):
         """
         sources, targets = container_volumes(source.qualified_name, snapshots), container_volumes(name, snapshots, size)
         await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), freezer=freeze)
-        self._link_all(pool, name)
+        self.link_all(pool, name)
 
     async def fill_container(
         self, pool: str, name: str, fill: Fill, size: str = "", validate_checkpoint: CheckpointValidator | None = None
@@ -320,21 +320,22 @@ class Storage(Pools):
     ) -> None:
         """Create the volumes of a container and its snapshots from the send streams in an optimized backup."""
         await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
-        self._link_all(pool, name)
+        self.link_all(pool, name)
 
     async def receive_from_member(self, transfer: TransferSpec, chunks: AsyncIterator[bytes], size: str = "") -> None:
         """Create the volumes of a container and its snapshots from the send streams of another cluster member."""
         await self.streams.receive_from_member(transfer, chunks, size)
-        self._link_all(transfer.pool, transfer.name)
+        self.link_all(transfer.pool, transfer.name)
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str = ""
     ) -> None:
         """Create the volumes of a container and its snapshots from the send streams of another server."""
         await self.streams.receive_from_server(pool, name, sink, checkpoint_validators, size)
-        self._link_all(pool, name)
+        self.link_all(pool, name)
 
-    def _link_all(self, pool: str, name: str) -> None:
+    def link_all(self, pool: str, name: str) -> None:
+        """Create the symlinks in the state directory for a container and its snapshots."""
         self.link(name, self.container_path(pool, name))
         self.snapshots.link(pool, name)
 

@@ -63,6 +63,12 @@ def is_being_restored(local_state: LocalState, id: str) -> bool:
     return local_state.get(_RESTORES, id, RestoreIntent) is not None
 
 
+def drop_intents(local_state: LocalState, id: str) -> None:
+    """Forget the unfinished work on a volume that another member has taken over."""
+    for kind in (SHIFTS, _RESTORES):
+        local_state.delete(kind, id, durably=True)
+
+
 def check_no_pending_shift(local_state: LocalState, id: str, volume: Volume) -> None:
     """Raise NodeError if a UID/GID shift of a custom volume was interrupted.
 

@@ -355,7 +355,7 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
 
 def _running_containers(view: View, pool: str, volume: Volume) -> list[str]:
     """Return the sorted names of the running containers that use a volume."""
-    candidates = (expand(view, id) for id, _container in _potential_users(view, pool, volume))
+    candidates = (expand(view, id) for id, _container in potential_users(view, pool, volume))
     running = (instance for instance in candidates if instance.status.state != STOPPED)
     return sorted(
         instance.qualified_name
@@ -445,7 +445,7 @@ def _sees(view: View, project: str, volume: Volume) -> bool:
 
 def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
     """Return the containers with a local disk device that refers to a volume."""
-    candidates = _potential_users(view, pool, volume)
+    candidates = potential_users(view, pool, volume)
     return [
         (id, container)
         for id, container in candidates
@@ -453,7 +453,7 @@ def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, 
     ]
 
 
-def _potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
+def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
     """Return the containers that could use a volume: those that see it, on its member unless the pool is shared."""
     pool_record = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared

@@ -245,6 +245,8 @@ EXPLICIT_ACTIONS = {
     "instance-resumed": "A container was unfrozen.",
     "instance-ready": "The guest of a container reported through devlxd that it is ready.",
     "instance-restored": "A container was restored from the snapshot in `snapshot`.",
+    "instance-failed-over": "Member `to` took over a container from member `from`, whose lease had expired. Without "
+    "shared storage, its files are as they were at `replica_taken_at`.",
     "image-refreshed": "An image was replaced by a newer one from its source.",
     "storage-volume-restored": "A custom volume was restored from the snapshot in `snapshot`.",
     "config-updated": "The server configuration changed.",
@@ -254,6 +256,8 @@ EXPLICIT_ACTIONS = {
     "cluster-group-updated": "The description or the members of a cluster group were replaced.",
     "cluster-group-renamed": "A cluster group was renamed from `old_name`.",
     "cluster-group-deleted": "A cluster group was deleted.",
+    "cluster-member-fenced": "A member's lease has expired, so its protected containers are no longer running.",
+    "cluster-member-healed": "The last of a fenced member's containers that can fail over has a new member.",
     "cluster-certificate-updated": "The cluster certificate was replaced.",
 }
 """Descriptions, for the manual, of the actions that transaction functions add with `Tx.event`."""

@@ -109,6 +109,15 @@ class Store:
             return self.log.state.index if "report_stale_reads" not in self.log.disabled_checks else None
         return None
 
+    async def confirm(self) -> None:
+        """Wait for a read barrier, before work on the host that must not be based on a stale database.
+
+        Raises:
+            Unavailable: The cluster did not confirm the barrier.
+        """
+        if await self.barrier() is not None:
+            raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
+
     async def transact(
         self,
         func: Callable[[Tx], T],

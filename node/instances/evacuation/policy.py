@@ -6,6 +6,7 @@ from lxdnode.drivers.config import is_false
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.storage import registry
+from lxdnode.node.instances.failover import policy as failover_policy
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import find_bridge
@@ -28,7 +29,10 @@ def mode_of(view: View, instance: Expanded, override: str = "") -> str:
         return mode
     devices = (expand_network(device, instance.networks.get(name)) for name, device in instance.devices.items())
     if not all(_is_portable(view, device) for device in devices):
-        return STOP
+        # Enabling failover declares that the container can run on any member.
+        disks = (disk for _name, disk in failover_policy.volume_disks(instance))
+        is_movable = failover_policy.is_eligible(view, instance.id) and all(_is_portable(view, disk) for disk in disks)
+        return MIGRATE if is_movable else STOP
     # Restored processes would keep a fan address that belongs to the old member.
     networks = (find_bridge(view, nic.parent) for nic in used_by.nics_of(instance))
     return MIGRATE if any(network and is_fan(network.config) for network in networks) else AUTO

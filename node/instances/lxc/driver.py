@@ -92,7 +92,7 @@ class LxcDriver:
             parts=lxc_parts(spec.devices),
             apparmor=spec.apparmor,
         )
-        state = None
+        configuration, state = replace(configuration, permit=spec.permit), None
         if spec.stateful and configuration.seccomp_proxy:
             raise DriverError(
                 f"Cannot restore the state of container {instance.name}: CRIU cannot restore system call interception. "
@@ -125,6 +125,9 @@ class LxcDriver:
     async def find_all(self) -> Mapping[str, RunningInstance]:
         reattached = await self._runtime.reattach_all(lambda name: self._paths(name).stopped)
         return {name: self._with_start_marker(running) for name, running in reattached.items()}
+
+    def cgroup_name(self, id: str, name: str) -> str:
+        return cgroup_names(cgroup_name(name, id, self._node.member))[0]
 
     async def remove_cgroups(self, id: str, name: str) -> None:
         names = cgroup_names(cgroup_name(name, id, self._node.member))

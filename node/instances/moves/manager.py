@@ -28,6 +28,7 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.backups.paths import remove as remove_backups
+from lxdnode.node.instances.failover.records import has_diverged
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused, check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
@@ -617,7 +618,8 @@ class Moves:
 
     async def _remove(self, id: str, intent: MoveIntent) -> None:
         """Stop a moved container and delete its local data, unless another local container has taken its name."""
-        if not self._is_name_reused(id, intent.name):
+        has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
+        if not self._is_name_reused(id, intent.name) and not has_failed_over:
             await self._containers.runner.kill_by_name(intent.name)
             created = Container(name=intent.name, member=self._node.member, pool=intent.pool)
             await self._root_volumes.release(created, intent.snapshots)

@@ -27,6 +27,7 @@ from lxdnode.node.errors import error_message, first_exception, is_internal_erro
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import unsupported_keys, volatile
 from lxdnode.node.instances.driver import InstanceDriver, StartSpec
+from lxdnode.node.instances.failover.lease import LeaseHolder
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running import start_settings
@@ -153,6 +154,7 @@ class Runner:
         self._nursery: trio.Nursery
         self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
         self.maas = Registration(node, self.start_task)
+        self.lease = LeaseHolder(node, self._cgroup_of)
 
     async def run(
         self, devlxd_handler: ContainerCallback, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -208,6 +210,10 @@ class Runner:
             return STOPPED
         return FROZEN if live.is_frozen else RUNNING
 
+    def _cgroup_of(self, instance: Expanded) -> str:
+        live = self._live.get(instance.id)  # An adopted container has the cgroup of its former record.
+        return (live and live.running.groups.name) or self.driver.cgroup_name(instance.id, instance.qualified_name)
+
     def paths(self, name: str) -> ContainerPaths:
         """Return the paths of a container's logs and runtime files."""
         return ContainerPaths(self._node.directory, name)
@@ -258,14 +264,15 @@ class Runner:
         """
         unsupported_keys.check_start(instance := expand(self._node.store.view(), id))
         start_settings.check_image_requirements(instance.config, self.layout)
-        await self._fill_volatile(id)
-        if not stateful:  # A reboot is not recorded as a stop.
-            await self.reports.report_ready(id, False)
-        instance = await self.addresses.allocate(id, in_use=stateful)
-        async with self.addresses.starting(instance):
-            await self._start(instance, event, stateful, held)
+        async with self.lease.permit(instance, is_arriving=held) as permit:
+            await self._fill_volatile(id)
+            if not stateful:  # A reboot is not recorded as a stop.
+                await self.reports.report_ready(id, False)
+            instance = await self.addresses.allocate(id, in_use=stateful)
+            async with self.addresses.starting(instance):
+                await self._start(instance, event, stateful, held, permit)
 
-    async def _start(self, instance: Expanded, event: str, stateful: bool, held: bool) -> None:
+    async def _start(self, instance: Expanded, event: str, stateful: bool, held: bool, permit: Path | None) -> None:
         id = instance.id
         await self._prepare_host(instance)
         paths, rootfs = self.paths(instance.qualified_name), self.rootfs(instance)
@@ -291,6 +298,7 @@ class Runner:
                 apparmor=self.apparmor,
                 stateful=stateful,
                 held=held,
+                permit=permit,
             )
             running = await self.driver.start(instance, spec, undo)
             live = ContainerHandle(running, instance, attached, listening)

@@ -1,0 +1,48 @@
+"""Health checks of failover: the lease, the replicas, and work that keeps failing."""
+
+from collections.abc import Iterator
+
+from lxdnode.node.health.findings import Context, Finding
+from lxdnode.node.instances.failover import status
+from lxdnode.node.instances.failover.manager import Failover
+from lxdnode.node.instances.failover.records import LEASES
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.store.lifecycle_events import url
+
+_REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected containers'
+
+
+async def check_failover(context: Context) -> list[Finding]:
+    """Check that this member's containers with `cluster.failover=true` would fail over, and that failovers finish."""
+    failover = context.require_daemon().failover
+    findings = list(_containers(context, failover))
+    if failover.lease.error:
+        message = f"This member's protected containers are at risk: {failover.lease.error}"
+        findings.append(Finding("Lease or watchdog problem", "high", message, _REMEDY))
+    return findings
+
+
+def _containers(context: Context, failover: Failover) -> Iterator[Finding]:
+    view = context.view
+    own = {instance.id for instance in status.requested(view, context.member)}
+    stranded = {id for _member, lease in view.all(LEASES) for id in lease.problems}
+    for id in sorted(id for id in {*own, *stranded, *failover.failing()} if view.get(CONTAINERS, id)):
+        instance = expand(view, id)
+        current, errors = status.status_of(view, instance), failover.errors(id)
+        if current.status == "Degraded" and id in own:
+            kind = "Replica is out of date"
+        elif current.status == "Unprotected" and id in own | stranded:
+            kind = "Container cannot fail over"
+        elif errors:
+            kind = "Failover error"
+        else:
+            continue
+        yield Finding(
+            kind,
+            "moderate" if id in own and kind != "Container cannot fail over" else "high",
+            f'Container "{instance.qualified_name}": ' + "; ".join(filter(None, (current.message, *errors))),
+            _REMEDY,
+            instance.qualified_name,
+            url("instances", instance.name, project=instance.project),
+            cluster_wide=id not in own and not errors,
+        )

@@ -1,0 +1,256 @@
+"""Queries and transaction functions for replicas and for the failover of a container."""
+
+import time
+import uuid
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.keys import IDMAP_KEYS
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.failover import policy
+from lxdnode.node.instances.failover.records import (
+    DIVERGENCES,
+    FAILING_OVER,
+    LEASES,
+    REPLICAS,
+    Copy,
+    Divergence,
+    Replica,
+    VolumeRef,
+    replicas_of,
+)
+from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.members.db import name_of
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx, View
+
+DIVERGED = "-diverged-"
+"""What follows the original name of a volume that a failover has left behind, and precedes the time."""
+_FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
+"""The keys that describe the files of a root volume. They are rolled back together with the files."""
+
+
+def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> Iterator[list[VolumeRef]]:
+    """Yield a container's root volume and each attached custom volume, as a list that starts with its snapshots.
+
+    Args:
+        incomplete: Include the snapshots that are being created or deleted.
+    """
+    name, pool = instance.qualified_name, instance.container.pool
+    snapshots = sorted(view.all(SNAPSHOTS, instance.id), key=lambda pair: pair[1].created_at)
+    yield [
+        *(
+            VolumeRef(id, pool, Kind.SNAPSHOT, f"{name}/{snapshot.name}")
+            for id, snapshot in snapshots
+            if incomplete or snapshot.phase == "created"
+        ),
+        VolumeRef(instance.id, pool, Kind.CONTAINER, name),
+    ]
+    attached = (policy.attached_volume(view, instance, disk) for _name, disk in policy.volume_disks(instance))
+    for volume_id in dict.fromkeys(filter(None, attached)):
+        pool, volume = volumes_db.locate(view, volume_id)
+        of_volume = sorted(view.all(VOLUME_SNAPSHOTS, volume_id), key=lambda pair: pair[1].created_at)
+        yield [
+            *(
+                VolumeRef(id, pool, Kind.CUSTOM_SNAPSHOT, id)
+                for id, snapshot in of_volume
+                if incomplete or snapshot.phase == "created"
+            ),
+            VolumeRef(volume_id, pool, Kind.CUSTOM, to_driver_volume(volume).name),
+        ]
+
+
+def replicated_volumes(view: View, instance: Expanded, *, incomplete: bool = False) -> list[list[VolumeRef]]:
+    """Return the part of `volumes_of` that is not on shared storage."""
+    groups = volumes_of(view, instance, incomplete=incomplete)
+    return [group for group in groups if policy.is_replicated(view, group[-1].pool)]
+
+
+def file_state(view: View, instance: Expanded, volume: VolumeRef) -> dict[str, str]:
+    """Return the configuration keys that describe the files of one of a container's volumes."""
+    if volume.kind is Kind.CUSTOM:
+        config = volumes_db.locate(view, volume.id)[1].config
+        return {key: config[key] for key in IDMAP_KEYS if key in config}
+    keys = _FILE_KEYS if volume.kind is Kind.CONTAINER else ()
+    return {key: instance.local[key] for key in keys if key in instance.local}
+
+
+def copy_of(replica: Replica, volume: VolumeRef) -> Copy | None:
+    """Return a replica's copy of a volume, which may have been renamed since, or None."""
+    return next(
+        (copy for copy in replica.copies if (copy.volume.id, copy.volume.pool) == (volume.id, volume.pool)), None
+    )
+
+
+def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
+    """Return the name of a volume that a container needs and that a replica lacks, or "" if it is complete."""
+    return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
+
+
+# Replicas
+
+
+def assign_standby(tx: Tx, id: str, owner: int, standby: int) -> None:
+    """Make a member the one to which a container is replicated.
+
+    Raises:
+        NodeError: The container is no longer on the member `owner`.
+    """
+    _check_owner(tx, id, owner)
+    replicas = dict(replicas_of(tx, id))
+    for member, replica in (replicas | {standby: replicas.get(standby, Replica())}).items():
+        if member == standby:
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="current"), id)
+        else:
+            state = "superseded" if replica.copies else "discarded"
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state=state), id)
+
+
+def current_replica(view: View, id: str, owner: int, standby: int) -> Replica:
+    """Return the replica that a standby is to update from the member `owner`.
+
+    Raises:
+        NodeError: The container has another owner or another standby by now.
+    """
+    _check_owner(view, id, owner)
+    replica = view.get(REPLICAS, str(standby), id)
+    if replica is None or replica.state != "current":
+        raise NodeError(f"{name_of(view, standby)} is no longer the container's standby")
+    return replica
+
+
+def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica) -> None:
+    """Record what a standby has of a container. A complete replica replaces those on other members.
+
+    Raises:
+        NodeError: The container has another owner or another standby by now.
+    """
+    current_replica(tx, id, owner, standby)
+    for member, other in list(replicas_of(tx, id)) if replica.copies else ():
+        tx.put(REPLICAS, str(member), msgspec.structs.replace(other, state="discarded"), id)
+    tx.put(REPLICAS, str(standby), replica, id)
+
+
+def _check_owner(view: View, id: str, member: int) -> None:
+    container = view.get(CONTAINERS, id)
+    if container is None or container.member != member or container.phase == "deleting":
+        raise NodeError("The container has been moved or deleted")
+
+
+def remove_member(tx: Tx, number: int) -> None:
+    """Delete the lease of a removed member, and the records of its replicas and diverged data."""
+    for id in tx.state.groups(REPLICAS.name):
+        if tx.peek.get(REPLICAS, str(number), id):
+            tx.delete(REPLICAS, str(number), id)
+    for key, _divergence in list(tx.all(DIVERGENCES, str(number))):
+        tx.delete(DIVERGENCES, key, str(number))
+    if tx.peek.get(LEASES, str(number)):
+        tx.delete(LEASES, str(number))
+
+
+# Failover
+
+
+def is_failing_over(view: View, id: str, member: int) -> bool:
+    """Return whether a member has taken over a container, and has yet to create or activate its volumes."""
+    container = view.get(CONTAINERS, id)
+    return container is not None and (container.member, container.operation) == (member, FAILING_OVER)
+
+
+def is_assigned(view: View, id: str, member: int) -> bool:
+    """Return whether the lease of a protected container's member has expired, and `member` is to take over."""
+    container = view.get(CONTAINERS, id)
+    lease = view.get(LEASES, str(container.member)) if container else None
+    is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
+    return is_target and policy.is_protected(view, id)
+
+
+def take_over(tx: Tx, id: str, host: instance_db.Host) -> None:
+    """Make a container and its custom volumes belong to the member at `host`, which must then call `finish`.
+
+    The records are rolled back to what the member's replica has, as far as they describe files.
+
+    Raises:
+        NodeError: The container's member is back, or the container cannot be taken over.
+    """
+    if not is_assigned(tx, id, host.member):
+        raise NodeError("The container no longer needs a failover")
+    instance = expand(tx, id)
+    source, replica = instance.container.member, dict(replicas_of(tx, id)).get(host.member, Replica())
+    if name := missing_volume(tx, instance, replica):
+        raise NodeError(f'The replica lacks the volume "{name}"')
+    groups = list(volumes_of(tx, instance, incomplete=True))
+    left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
+    backups = tuple(tx.raw_records(BACKUPS.name, id))
+    if left or backups:
+        suffix = DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime())
+        divergence = Divergence(id, instance.qualified_name, suffix, tuple(left), backups)
+        tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
+    move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=True)
+    move_db.complete(tx, id, instance.name, FAILING_OVER, host)
+    move_db.begin(tx, id, instance.name, FAILING_OVER)
+    instance_db.transition(tx, id, STOPPED, stateful=False)
+    for *snapshots, volume in groups:
+        if volume.kind is Kind.CUSTOM and volumes_db.locate(tx, volume.id)[1].member != host.member:
+            volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, host.member)
+        if volume in left:
+            _roll_back_to_replica(tx, replica, volume, snapshots)
+    _add_events(tx, instance, host.member, replica if left else None)
+
+
+def _roll_back_to_replica(tx: Tx, replica: Replica, volume: VolumeRef, snapshots: list[VolumeRef]) -> None:
+    copy = copy_of(replica, volume)
+    assert copy is not None
+    lost = [snapshot.id for snapshot in snapshots if not copy_of(replica, snapshot)]
+    if volume.kind is Kind.CONTAINER:
+        status = expand(tx, volume.id).status
+        volatile = _replace_keys(status.volatile, _FILE_KEYS, copy.state)
+        tx.put(STATUS, volume.id, msgspec.structs.replace(status, volatile=volatile))
+        for id in lost:
+            snapshot_db.delete_record(tx, volume.id, id)
+    else:
+        pool_id = tx.get_by_name(POOLS, volume.pool)[0]
+        record = volumes_db.get(tx, pool_id, volume.id)
+        config = _replace_keys(record.config, tuple(IDMAP_KEYS), copy.state)
+        tx.put(VOLUMES, volume.id, msgspec.structs.replace(record, config=config), pool_id)
+        for id in lost:
+            tx.delete(VOLUME_SNAPSHOTS, id, volume.id)
+
+
+def _replace_keys(config: Mapping[str, str], keys: tuple[str, ...], values: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in config.items() if key not in keys} | dict(values)
+
+
+def _add_events(tx: Tx, instance: Expanded, target: int, replica: Replica | None) -> None:
+    view, source = tx.preview(), instance.container.member
+    context = {"from": name_of(view, source), "to": name_of(view, target)}
+    if replica:
+        context["replica_taken_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(replica.taken_at))
+    tx.event(
+        "instance-failed-over", lifecycle_events.url("instances", instance.name, project=instance.project), **context
+    )
+    lease = tx.get(LEASES, str(source))
+    assert lease is not None
+    # Read through the transaction, so that exactly one of several concurrent failovers is the last.
+    if not any((other := tx.get(CONTAINERS, id)) and other.member == source for id in lease.targets):
+        tx.event("cluster-member-healed", lifecycle_events.url("cluster", "members", name_of(view, source)))
+
+
+def finish(tx: Tx, id: str, member: int) -> None:
+    """Record that a member has the volumes of a container that it has taken over, and no longer needs the replica.
+
+    Raises:
+        NodeError: The container has failed over again.
+    """
+    if not is_failing_over(tx, id, member):
+        raise NodeError("The container has failed over to another member")
+    move_db.roll_back(tx, id, member)
+    if replica := tx.get(REPLICAS, str(member), id):
+        tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)

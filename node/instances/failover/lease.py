@@ -1,0 +1,262 @@
+"""Hold this member's lease while it has protected containers, and keep the fence informed."""
+
+import math
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.fence.process import now
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.node.errors import NodeError, Unavailable, error_message
+from lxdnode.node.instances.failover import lease_db, policy
+from lxdnode.node.instances.failover.records import LEASES, Lease
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.errors import Stale
+
+logger = structlog.get_logger(__name__)
+SILENT_AFTER = 3.0
+"""Seconds without a heartbeat or a renewal after which the leader revokes a lease. The member can undo that."""
+_RENEW_INTERVAL, _RETRY_INTERVAL, _BARRIER_TIMEOUT = 1.0, 0.2, 2.0
+_KILL_GRACE = 2.0
+"""Seconds that the fence gets to kill the containers."""
+_RESTART_DURATION = 120.0
+"""Seconds for which a daemon that is terminated, as for an upgrade, extends its lease."""
+_START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
+
+
+class LeaseHolder:
+    """Acquires, renews and releases this member's lease. A member without protected containers has none.
+
+    Args:
+        cgroup_of: Returns the name of a container's cgroup, whether or not it is running.
+
+    Attributes:
+        fence: This member's fence.
+        on_fenced: Called while the lease is held, with the ID of each container that was killed for lack of it.
+        error: Why the lease was not renewed or the watchdog is not used, or "".
+    """
+
+    def __init__(self, node: Node, cgroup_of: Callable[[Expanded], str]) -> None:
+        self._node = node
+        self._cgroup_of = cgroup_of
+        self.fence = Fence(node.directory)
+        self.on_fenced: Callable[[str], None] = lambda id: None
+        self.error = self._watchdog_error = ""
+        self._eligible: frozenset[str] | None = None
+        self._starting: list[str] = []
+        self._token = ""
+        self._watchdog: str | None = None
+        """The watchdog with which this daemon last tried to start the fence."""
+        self._min_duration: float = MIN_HEALING_THRESHOLD
+        self._renewed_at = now()
+        self._is_stopped = False
+        self._wake, self._stepped = trio.Event(), trio.Event()
+
+    def update(self, eligible: frozenset[str]) -> None:
+        """Set the IDs of this member's containers that ask for failover, and notice changed settings."""
+        self._eligible = eligible
+        self._wake.set()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this daemon has acquired the lease, and it has not run out."""
+        return bool(self._token) and now() < self.fence.deadline
+
+    @asynccontextmanager
+    async def permit(self, instance: Expanded, *, is_arriving: bool = False) -> AsyncIterator[Path | None]:
+        """Register a container with the fence for a start in the block, if it is protected.
+
+        Args:
+            is_arriving: The container belongs to another member until its live move is committed.
+
+        Yields:
+            A file that the start must find once it has created the first process, or None without protection.
+
+        Raises:
+            Unavailable: This member has no lease.
+            NodeError: The container has failed over.
+        """
+        id = instance.id
+        if not (policy.is_protected(self._node.store.view(), id) or id in {*self._listed(), *self.fence.registered()}):
+            yield None
+            return
+        self._starting.append(id)
+        try:
+            with trio.move_on_after(scaled_timeout(_START_TIMEOUT)):
+                while not self.is_held:
+                    await self._next_step()
+            file = self.fence.arm(id, self._cgroup_of(instance)) if self.is_held else None
+            if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
+                raise Unavailable(
+                    f'Cannot start container "{instance.name}": it has failover enabled, and this member has no lease '
+                    f"({self.error or 'the cluster has not responded'})"
+                )
+            if not is_arriving and not self._is_local(id):
+                raise NodeError(f'Container "{instance.name}" has failed over to another member. Repeat the command')
+            yield file
+        finally:
+            self._starting.remove(id)
+            self._wake.set()
+
+    async def extend_for_restart(self) -> None:
+        """Extend the lease, so that the next daemon process has time to start."""
+        if self.is_held:
+            self._min_duration = _RESTART_DURATION
+            with trio.move_on_after(scaled_timeout(_EXTEND_TIMEOUT)):
+                while self.fence.deadline < now() + _RESTART_DURATION / 2:
+                    await self._next_step()
+
+    def stop(self) -> None:
+        """Stop renewing, and stop the fence and its watchdog. No protected container may be running."""
+        self._is_stopped = True
+        self.fence.stop()
+
+    async def run(self, _raft: object) -> None:
+        """Maintain the lease until cancelled."""
+        self._token = ""
+        while not self._is_stopped:
+            self._wake, delay = trio.Event(), _RETRY_INTERVAL
+            try:
+                delay = await self._step()
+                self._set_error(self._watchdog_error)
+            except Stale:
+                self._set_error(self._node.store.exclusion_reason or "this member cannot reach a quorum")
+            except (NodeError, DriverError, OSError) as error:
+                self._set_error(error_message(error))
+            self._node.members.lacks_lease = delay < math.inf and now() - self._renewed_at > SILENT_AFTER
+            stepped, self._stepped = self._stepped, trio.Event()
+            stepped.set()
+            await trio.sleep(min(delay, _RETRY_INTERVAL) if self.error else 0)
+            with trio.move_on_after(delay):
+                await self._wake.wait()
+
+    async def _next_step(self) -> None:
+        self._wake.set()
+        await self._stepped.wait()
+
+    def _set_error(self, error: str) -> None:
+        if error and error != self.error:
+            logger.warning("protected containers are at risk", reason=error)
+        self.error = error
+
+    async def _step(self) -> float:
+        """Renew, change or release the lease, and return the seconds until the next step."""
+        node, fence = self._node, self.fence
+        if not (self._wanted() or self._starting or self._record() or fence.directory.exists()):
+            return math.inf
+        grace = _KILL_GRACE + await self._start_fence()
+        started = now()
+        await node.log.barrier(_BARRIER_TIMEOUT)
+        if await self._renew(started):
+            for id in self._wanted() - fence.registered() if self._eligible is not None else ():
+                fence.arm(id, self._cgroup_of(expand(node.store.view(), id)))
+        record, duration = self._record(), max(policy.threshold(node.store.view()), self._min_duration)
+        containers = tuple(sorted(self._wanted() & {*self._listed(), *fence.registered()}))
+        if (
+            not self._token
+            or not record
+            or (record.duration, record.grace, record.containers)
+            != (
+                duration,
+                grace,
+                containers,
+            )
+        ):
+            await self._acquire(Lease(uuid.uuid4().hex, duration, grace, containers))
+            return 0.0
+        if self._eligible is None:
+            return _RENEW_INTERVAL
+        for id in fence.registered() - {*self._listed(), *self._wanted(), *self._starting}:
+            if id in fence.fenced() and self._is_local(id):
+                self.on_fenced(id)
+            else:
+                fence.disarm(id)
+        for id in fence.fenced() & self._wanted():
+            self.on_fenced(id)
+        if not (self._wanted() or self._starting or fence.registered()):
+            await self._release()
+        return _RENEW_INTERVAL
+
+    async def _start_fence(self) -> int:
+        """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
+        wanted, running = self._node.settings.get(WATCHDOG_DEVICE), self.fence.running()
+        if running is None or wanted not in (running.path, self._watchdog):
+            self._watchdog, self._watchdog_error = wanted, ""
+            try:
+                await self.fence.start(wanted)
+            except DriverError as error:
+                if not wanted:
+                    raise
+                # A fence without its watchdog is better than killing the containers now.
+                self._watchdog_error = f"{WATCHDOG_DEVICE} is not used: {error}"
+                await self.fence.start("")
+        if (running := self.fence.running()) is None:
+            raise DriverError("The fence process has exited")
+        return running.timeout
+
+    async def _renew(self, started: float) -> bool:
+        """Move the deadline if the database, confirmed since `started`, has this daemon's lease as active."""
+        deadline = lease_db.renewed_until(self._node.store.view(), self._node.member, self._token, started)
+        if deadline is None:
+            self._token = ""
+            return False
+        await self.fence.set_deadline(deadline)
+        self._renewed_at = started
+        return True
+
+    async def _acquire(self, lease: Lease) -> None:
+        member = self._node.member
+
+        def write(tx: Tx) -> None:
+            # Should this commit late, a container that has since been started without protection must not be listed.
+            if not all(policy.is_protected(tx, id) for id in lease.containers):
+                raise NodeError("the containers were changed while the lease was being acquired")
+            lease_db.acquire(tx, member, lease)
+
+        started = now()
+        if self.fence.deadline > started + lease.duration:
+            await self.fence.set_deadline(started + lease.duration)
+        self._token = ""
+        await self._node.watermark.advance()
+        await self._transact(write, "acquire the lease for protected containers")
+        self._token = lease.token
+        await self._renew(started)
+
+    async def _release(self) -> None:
+        self._token = ""
+        await self._transact(partial(_delete, member=self._node.member), "release the lease for protected containers")
+        self.fence.stop()
+
+    async def _transact(self, func: Callable[[Tx], None], request: str) -> None:
+        await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)
+
+    def _record(self) -> Lease | None:
+        return self._node.store.view().get(LEASES, str(self._node.member))
+
+    def _listed(self) -> tuple[str, ...]:
+        return record.containers if (record := self._record()) else ()
+
+    def _is_local(self, id: str) -> bool:
+        container = self._node.store.view().get(CONTAINERS, id)
+        return container is not None and container.member == self._node.member
+
+    def _wanted(self) -> set[str]:
+        """Return the IDs of this member's protected containers. Until they are known, these are the listed ones."""
+        view = self._node.store.view()
+        if self._eligible is None:
+            return {id for id in self._listed() if self._is_local(id) and policy.is_protected(view, id)}
+        return set(self._eligible) if policy.threshold(view) else set()
+
+
+def _delete(tx: Tx, member: int) -> None:
+    tx.delete(LEASES, str(member))

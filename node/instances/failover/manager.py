@@ -1,0 +1,237 @@
+"""Run this member's failover work in response to database changes, and retry what fails."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception, is_internal_error
+from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.failover import db, policy, status
+from lxdnode.node.instances.failover.records import DIVERGENCES, LEASES, REPLICAS
+from lxdnode.node.instances.failover.replication import Interrupted, Replication
+from lxdnode.node.instances.failover.standby import Standby
+from lxdnode.node.instances.failover.takeover import Takeovers
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, expand
+from lxdnode.node.members.records import CLUSTERS, MEMBERS
+from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import View
+from lxdnode.raft.fsm.watch import Change, Reset
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+_FIRST_RETRY, _LAST_RETRY = 1.0, 30.0
+_MAX_TAKEOVERS = 4
+_SHUTDOWN_TIMEOUT = 60.0
+"""Seconds for the last replication before the host shuts down."""
+_GROUPED_BY_CONTAINER = (SNAPSHOTS.name, REPLICAS.name)
+_KEYED_BY_CONTAINER = (CONTAINERS.name, STATUS.name)
+_GLOBAL = (PROFILES.name, SETTINGS.name, CLUSTERS.name, MEMBERS.name)
+
+
+class _Jobs:
+    """Runs one task per (action, ID), and repeats it with backoff until it succeeds.
+
+    Attributes:
+        errors: The last error of each job that is being retried.
+    """
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._wake: dict[tuple[str, str], trio.Event] = {}
+        self.errors: dict[tuple[str, str], str] = {}
+
+    def request(self, action: str, id: str, work: Callable[[str], Awaitable[float | None]]) -> None:
+        """Have `work` run after this call. It returns the seconds after which it must run again, or None."""
+        if (action, id) not in self._wake:
+            self._wake[action, id] = trio.Event()
+            self._nursery.start_soon(self._run, (action, id), partial(work, id))
+        self._wake[action, id].set()
+
+    def is_running(self, action: str, id: str) -> bool:
+        return (action, id) in self._wake
+
+    async def _run(self, key: tuple[str, str], work: Callable[[], Awaitable[float | None]]) -> None:
+        retry = _FIRST_RETRY
+        while True:
+            self._wake[key] = wake = trio.Event()
+            try:
+                delay, retry = await work(), _FIRST_RETRY
+                self.errors.pop(key, None)
+            except Exception as error:  # One container must not keep the others from being protected.
+                cause = first_exception(error)
+                if (message := error_message(cause)) != self.errors.get(key):
+                    trace = error if is_internal_error(cause) else None
+                    logger.warning(f"failed to {key[0]}; will retry", id=key[1], error=message, exc_info=trace)
+                self.errors[key] = message
+                await trio.sleep(_FIRST_RETRY)
+                delay, retry = retry - _FIRST_RETRY, min(2 * retry, _LAST_RETRY)
+            if delay is None and not wake.is_set():
+                del self._wake[key]
+                return
+            with trio.move_on_after(delay or 0):
+                await wake.wait()
+
+
+class Failover:
+    """Entry point to failover on this member. The lease is in `Runner.lease`, and the leader's part in `monitor`."""
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+        self._node = node
+        self._runner = containers.runner
+        self.lease = containers.runner.lease
+        self.replication = Replication(node, storage, containers.runner)
+        self.standby = Standby(node, storage)
+        self._takeovers = Takeovers(node, storage, containers, self.standby)
+        self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
+        self._jobs: _Jobs | None = None
+        self._eligible: dict[str, object] = {}
+        """This member's containers that can fail over, each with the facts whose change calls for a replication."""
+
+    async def run(self, raft: RaftNode) -> None:
+        """Follow the database until cancelled."""
+        await self._node.ready.wait()
+        tables = (*_GROUPED_BY_CONTAINER, *_KEYED_BY_CONTAINER, *_GLOBAL, LEASES.name, DIVERGENCES.name)
+        async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
+            self._jobs, self._eligible = (jobs := _Jobs(nursery)), {}
+            self.lease.on_fenced = self._on_fenced
+            try:
+                jobs.request("delete unused parent copies", "", self._sweep)
+                self._follow(jobs, None)
+                async for change in changes:
+                    self._follow(jobs, None if isinstance(change, Reset) else change)
+            finally:
+                self._jobs = None
+
+    def _follow(self, jobs: _Jobs, change: Change | None) -> None:
+        """Request the work that a change calls for. Without one, check everything."""
+        view, member = self._node.store.view(), self._node.member
+        tables = (
+            {table for table, _group, _name in change.keys} if change else {*_GLOBAL, LEASES.name, DIVERGENCES.name}
+        )
+        before = set(self._eligible)
+        for id in self._affected(view, change):
+            self._follow_container(jobs, view, id)
+        if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
+            self.lease.update(frozenset(self._eligible))
+        if LEASES.name in tables:
+            assigned = [
+                id for _key, lease in view.all(LEASES) for id in lease.targets if db.is_assigned(view, id, member)
+            ]
+            for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), "boot.autostart.priority")):
+                jobs.request("take over", id, self._take_over)
+        if DIVERGENCES.name in tables:
+            for key, _divergence in view.all(DIVERGENCES, str(member)):
+                jobs.request("set aside diverged data", key, self._takeovers.set_aside)
+
+    def _affected(self, view: View, change: Change | None) -> Iterable[str]:
+        """Return the IDs of the containers that a change may concern."""
+        if change is None or any(table in (CLUSTERS.name, MEMBERS.name) for table, _group, _name in change.keys):
+            known = {*self._eligible, *view.state.groups(REPLICAS.name)}
+            return known | {id for id, container in view.all(CONTAINERS) if container.member == self._node.member}
+        ids = set[str]()
+        for table, group, name in change.keys:
+            if table in _KEYED_BY_CONTAINER + _GROUPED_BY_CONTAINER:
+                ids.add(name if table in _KEYED_BY_CONTAINER else group)
+            elif table == PROFILES.name:
+                ids.update(user.partition(":")[2] for user in view.users(PROFILES.reference(name)))
+        return ids
+
+    def _follow_container(self, jobs: _Jobs, view: View, id: str) -> None:
+        container, member = view.get(CONTAINERS, id), self._node.member
+        if container and container.member == member and policy.is_eligible(view, id):
+            if self._eligible.get(id) != (facts := _facts(view, id)):
+                self._eligible[id] = facts
+                jobs.request("replicate", id, self._replicate)
+        elif self._eligible.pop(id, None) is not None:
+            jobs.request("replicate", id, self._replicate)
+        if db.is_failing_over(view, id, member) and not jobs.is_running("take over", id):
+            jobs.request("take over", id, self._take_over)
+        if self.standby.is_obsolete(view, id):
+            jobs.request("delete the replica", id, self.standby.dispose)
+
+    def _on_fenced(self, id: str) -> None:
+        if self._jobs and not self._jobs.is_running("start", id):
+            self._jobs.request("start", id, self._takeovers.start)
+
+    async def _take_over(self, id: str) -> None:
+        async with self._limiter:
+            is_taken = await self._takeovers.take_over(id)
+        if is_taken:
+            self._on_fenced(id)
+
+    def _is_replicated(self, id: str) -> bool:
+        view = self._node.store.view()
+        return id in self._eligible and policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))
+
+    async def _replicate(self, id: str) -> float | None:
+        if not self._is_replicated(id):
+            await self.replication.forget(id)
+            return None
+        started, instance = trio.current_time(), expand(self._node.store.view(), id)
+        if instance.container.phase == "created":  # Otherwise the end of its move calls for the next replication.
+            try:
+                await self.replication.replicate(id)
+            except Interrupted:
+                return _FIRST_RETRY
+        return max(started + status.interval(instance) - trio.current_time(), _FIRST_RETRY)
+
+    async def _sweep(self, _id: str) -> None:
+        for id in await self.replication.cached():
+            if not self._is_replicated(id):
+                await self.replication.forget(id)
+
+    def check_replicated(self, id: str) -> None:
+        """Raise Invalid unless a container is replicated to a standby."""
+        view = self._node.store.view()
+        if not (policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))):
+            raise Invalid(f"The container has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
+
+    async def replicate(self, id: str) -> None:
+        """Update the replica of one of this member's containers now. Raises NodeError or DriverError."""
+        await self._node.wait_until_ready()
+        await self.replication.replicate(id)
+
+    def errors(self, id: str) -> list[str]:
+        """Describe the work for a container that keeps failing on this member."""
+        errors = self._jobs.errors if self._jobs else {}
+        return [f"failed to {action}: {error}" for (action, own), error in errors.items() if own == id]
+
+    def failing(self) -> set[str]:
+        """Return the IDs for which `errors` has anything."""
+        return {id for _action, id in self._jobs.errors} if self._jobs else set()
+
+    @property
+    def has_replicated_containers(self) -> bool:
+        """Whether `shut_down` will have other members fetch data from this one."""
+        return any(map(self._is_replicated, self._eligible))
+
+    async def shut_down(self) -> None:
+        """Replicate the stopped containers, so that their failover loses nothing, and stop the fence."""
+
+        async def replicate(id: str) -> None:
+            with suppress(NodeError, DriverError, OSError):
+                await self.replication.replicate(id)
+
+        with trio.move_on_after(_SHUTDOWN_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for id in filter(self._is_replicated, list(self._eligible)):
+                    nursery.start_soon(replicate, id)
+        if not any(self._runner.live(id) for id in self.lease.fence.registered()):
+            self.lease.stop()
+
+
+def _facts(view: View, id: str) -> object:
+    """Return what makes a container's replica incomplete or misplaced when it changes, and whether it is stopped."""
+    instance = expand(view, id)
+    volumes = db.replicated_volumes(view, instance)
+    settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))
+    return volumes, settings, instance.container.phase, instance.status.state == STOPPED

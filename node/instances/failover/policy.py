@@ -1,0 +1,222 @@
+"""Decide which containers are protected, and refuse protection for those that could not start on another member."""
+
+from collections.abc import Iterator, Mapping
+from ipaddress import ip_address
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.proxy import device as proxy
+from lxdnode.drivers.storage import registry
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.failover.records import SCHEMA_VERSION
+from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand
+from lxdnode.node.members import db as member_db
+from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.tables import Tx, View
+
+_MIN_VOTERS = 3
+
+
+def is_requested(view: View, container: Container) -> bool:
+    """Return whether a container's expanded configuration asks for failover. This is cheaper than expanding it."""
+    profiles = (view.get(PROFILES, id) for id in reversed(container.profiles))
+    configs = (container.config, *(profile.config for profile in profiles if profile))
+    return is_true(next((config[FAILOVER] for config in configs if FAILOVER in config), ""))
+
+
+def is_eligible(view: View, id: str) -> bool:
+    """Return whether a container exists, asks for failover and could start elsewhere. It is then replicated."""
+    container = view.get(CONTAINERS, id)
+    if container is None or container.phase in ("pending", "deleting") or not is_requested(view, container):
+        return False
+    return view.state.level >= SCHEMA_VERSION and member_db.is_clustered(view) and not obstacle(view, expand(view, id))
+
+
+def threshold(view: View) -> int:
+    """Return the duration of a lease in seconds, or 0 if failover is switched off."""
+    return int(value_of(view, 0, HEALING_THRESHOLD))
+
+
+def is_protected(view: View, id: str) -> bool:
+    """Return whether a container may run only under its member's lease."""
+    return bool(threshold(view)) and is_eligible(view, id)
+
+
+def pool_driver(view: View, pool: str) -> str:
+    """Return the name of a pool's driver, or "" if there is no such pool."""
+    record = view.get(POOLS, view.find(POOLS.kind, pool) or "")
+    return record.driver if record else ""
+
+
+def is_replicated(view: View, pool: str) -> bool:
+    """Return whether a protected container's volumes in a pool are replicated, as opposed to shared."""
+    return pool_driver(view, pool) in registry.REPLICATING
+
+
+def volume_disks(instance: Expanded) -> Iterator[tuple[str, Mapping[str, str]]]:
+    """Yield (name, device) for the disk devices that attach custom volumes."""
+    for name, device in instance.devices.items():
+        if device.get("type") == "disk" and device.get("pool") and device.get("source"):
+            yield name, device
+
+
+def needs_replica(view: View, instance: Expanded) -> bool:
+    """Return whether any of a container's volumes is not on shared storage."""
+    pools = {instance.container.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
+    return any(is_replicated(view, pool) for pool in pools)
+
+
+def workload(instance: Expanded) -> placement.Workload:
+    """Return what a container needs from the member that it fails over to. Its volumes come along."""
+    return placement.Workload(instance.project, instance.container.architecture, instance.config)
+
+
+def obstacle(view: View, instance: Expanded) -> str:
+    """Return what ties a container to its host, or "" if nothing does."""
+    if instance.container.ephemeral:
+        return "it is ephemeral"
+    if reason := _pool_obstacle(view, instance.container.pool):
+        return f"its root disk {reason}"
+    for name, device in instance.devices.items():
+        if reason := _device_obstacle(view, device):
+            return f'its device "{name}" {reason}'
+    return ""
+
+
+def _pool_obstacle(view: View, pool: str) -> str:
+    driver = pool_driver(view, pool)
+    if not driver or driver in registry.REPLICATING or registry.find(driver).is_shared:
+        return ""
+    return f'is on the {driver} pool "{pool}", which is neither shared nor replicated (use btrfs, zfs or ceph)'
+
+
+def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
+    match device.get("type"):
+        case "none":
+            return ""
+        case "disk" if device.get("pool"):
+            return _pool_obstacle(view, device["pool"])
+        case "disk":
+            source = device.get("source", "")
+            return f"mounts the host's {source}" if source.startswith("/") else ""
+        case "nic":
+            return "is an interface of the host" if device.get("nictype") in ("physical", "sriov") else ""
+        case "proxy":
+            listen = proxy.parse(device["listen"])[0]
+            if device.get("bind", "host") not in ("", "host") or listen.protocol == "unix" or not listen.host:
+                return ""
+            address = ip_address(listen.host)
+            is_portable = address.is_unspecified or address.is_loopback
+            return "" if is_portable else f"listens on the host's address {address} (use 0.0.0.0 or [::])"
+    return f"is a {device.get('type')} device of the host"
+
+
+def cluster_obstacle(view: View, instance: Expanded) -> str:
+    """Return why the cluster, as it is configured, could not start a container elsewhere, or "" if it could."""
+    if not member_db.is_clustered(view):
+        return "this server is not clustered"
+    members = member_db.members(view)
+    if min(len(members), int(value_of(view, 0, "cluster.max_voters"))) < _MIN_VOTERS:
+        return "the cluster needs three voters to keep its quorum when a member fails (a witness can be the third)"
+    others = [member for member in members if member.number != instance.container.member]
+    reasons = {member.name: placement.unsuitable(view, member, workload(instance)) for member in others}
+    # An evacuated member is expected back.
+    if all(reason and reason != placement.EVACUATED for reason in reasons.values()):
+        return "no other member can run it: " + "; ".join(f"{name} {reason}" for name, reason in reasons.items())
+    return ""
+
+
+def volume_obstacle(view: View, instance: Expanded) -> str:
+    """Return which of a container's custom volumes cannot come along and why, or "" if all can."""
+    for name, disk in volume_disks(instance):
+        if (id := attached_volume(view, instance, disk)) is None:
+            return f'the volume of its device "{name}" does not exist on its member'
+        if others := [other.name for other in _volume_users(view, id) if other.id != instance.id]:
+            return f'its volume "{disk["source"]}" is also attached to {", ".join(others)}'
+    return ""
+
+
+def attached_volume(view: View, instance: Expanded, disk: Mapping[str, str]) -> str | None:
+    """Return the ID of the custom volume that a container's disk device refers to, or None."""
+    ids = volumes_db.ids_for_disk(view, instance.project, disk)
+    is_shared = bool(ids) and registry.find(pool_driver(view, disk["pool"])).is_shared
+    return next(iter(ids.values())) if is_shared else ids.get(instance.container.member)
+
+
+def _volume_users(view: View, id: str) -> Iterator[Expanded]:
+    """Yield the containers to which a custom volume is attached, directly or through a profile."""
+    pool, volume = volumes_db.locate(view, id)
+    for user in (expand(view, user_id) for user_id, _record in volumes_db.potential_users(view, pool, volume)):
+        if any(attached_volume(view, user, disk) == id for _name, disk in volume_disks(user) if disk["pool"] == pool):
+            yield user
+
+
+def check(tx: Tx, id: str) -> None:
+    """Raise Invalid if a container asks for failover, but could not start on another member."""
+    view = tx.preview()
+    instance = expand(view, id)
+    if not is_requested(view, instance.container):
+        return
+    if reason := cluster_obstacle(view, instance) or obstacle(view, instance) or volume_obstacle(view, instance):
+        raise Invalid(f'Container "{instance.name}" cannot have {FAILOVER}=true: {reason}')
+    standby = instance.config.get(FAILOVER_STANDBY)
+    if standby and standby not in {member.name for member in member_db.hosts(view)}:
+        raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run containers')
+    require_schema_version(tx, SCHEMA_VERSION, "Protected containers")
+
+
+def check_transaction(tx: Tx) -> None:
+    """Check the containers whose settings a transaction changes, directly or through a profile.
+
+    `db.reserve` checks new containers, because only it knows whether the key came with an import.
+
+    Raises:
+        Invalid: A container that asks for failover could no longer start on another member.
+    """
+    ids = {id for table, _group, id in tx.written_keys if table == CONTAINERS.name}
+    for table, _group, id in tx.written_keys:
+        if table == PROFILES.name:
+            users = (user.partition(":") for user in tx.peek.users(PROFILES.reference(id)))
+            ids.update(user for kind, _, user in users if kind == CONTAINERS.kind)
+    view = tx.preview()
+    for id in sorted(ids):
+        if (container := view.get(CONTAINERS, id)) is None:
+            continue
+        is_own = is_requested(view, container)
+        if not is_own and not _may_have_volumes(view, container):
+            continue
+        old, new = expand(tx.peek, id) if tx.peek.get(CONTAINERS, id) else None, expand(view, id)
+        if is_own and old and _relevant(old) != _relevant(new):
+            check(tx, id)
+        elif not is_own and (old is None or dict(volume_disks(old)) != dict(volume_disks(new))):
+            _check_volumes_unprotected(view, new)
+
+
+def _may_have_volumes(view: View, container: Container) -> bool:
+    profiles = (profile for id in container.profiles if (profile := view.get(PROFILES, id)))
+    device_sets = (container.devices, *(profile.devices for profile in profiles))
+    devices = (device for device_set in device_sets for device in device_set.values())
+    return any(device.get("pool") and device.get("source") for device in devices)
+
+
+def _relevant(instance: Expanded) -> object:
+    keys = (instance.config.get(key) for key in (FAILOVER, FAILOVER_STANDBY))
+    return (*keys, instance.devices, instance.container.pool, instance.container.ephemeral)
+
+
+def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
+    """Raise Invalid if a container attaches a volume that would leave with another container's failover."""
+    for _name, disk in volume_disks(instance):
+        id = attached_volume(view, instance, disk)
+        for user in _volume_users(view, id) if id else ():
+            if is_requested(view, user.container):
+                raise Invalid(
+                    f'Cannot attach volume "{disk["source"]}" to container "{instance.name}": it fails over together '
+                    f'with container "{user.name}". Detach it there, or unset {FAILOVER}'
+                )

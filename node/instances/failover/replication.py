@@ -1,0 +1,239 @@
+"""Replicate the volumes of this member's protected containers to their standby members.
+
+The owner captures read-only copies and asks the standby to fetch them (`standby.py`). It keeps the last copy of each
+volume as the parent of the next stream.
+"""
+
+import math
+import time
+import uuid
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
+
+import msgspec
+import trio
+
+from lxdnode.drivers.storage import registry
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances import intents, placement
+from lxdnode.node.instances.failover import db, policy
+from lxdnode.node.instances.failover.records import DIVERGENCES, REPLICAS, Copy, Replica, VolumeRef, replicas_of
+from lxdnode.node.instances.lifecycle import COPY_ACTIONS, SCHEDULED, STATE_CHANGES
+from lxdnode.node.instances.records import Expanded, check_created, expand
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import run_until
+
+_SENT = "sent-"
+"""Prefix of the set of copies that a container's own member keeps."""
+_REPLACE_AFTER = 600.0
+"""Seconds for which a standby may be offline, as for a reboot, before a complete transfer to another one begins."""
+_MAX_TRANSFERS = 4
+_COMPATIBLE = {*COPY_ACTIONS, *STATE_CHANGES, "update"}
+"""Lock actions that leave a container's volumes in place. Any other aborts the transfer, which ZFS would wait for."""
+
+
+class Interrupted(NodeError):
+    """A replication gave way to another operation, such as the container's deletion."""
+
+
+class ReplicaRequest(msgspec.Struct):
+    """Request from a container's member, asking the standby to update its replica.
+
+    Attributes:
+        replica: What the standby has afterwards.
+        parents: The copies that it must fetch, in order, each with the name of its parent or "".
+    """
+
+    member: int
+    replica: Replica
+    parents: dict[str, str]
+
+
+def replicas_in(storage: Storage, pool: str) -> Replicas:
+    """Return the replicas in a pool, or raise NodeError if it is not ready or cannot replicate."""
+    if (replicas := registry.replicas_of(storage.driver(pool))) is None:
+        raise NodeError(f'Storage pool "{pool}" does not support replication')
+    return replicas
+
+
+def all_replicas(storage: Storage) -> list[Replicas]:
+    """Return the replicas in each mounted pool that can have any."""
+    return [replicas for driver in storage.mounted_drivers() if (replicas := registry.replicas_of(driver))]
+
+
+class Replication:
+    """The sending side of replication. Methods take container IDs, and raise NodeError or DriverError."""
+
+    def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
+        self._node = node
+        self._storage = storage
+        self._runner = runner
+        self._limiter = trio.CapacityLimiter(_MAX_TRANSFERS)
+        self._offered: dict[str, ReplicaRequest] = {}
+
+    async def replicate(self, id: str) -> None:
+        """Bring a container's replica up to date with its present state, choosing a standby if necessary."""
+        node = self._node
+        async with node.locks.hold(_SENT + id, "replicate"), self._limiter:
+            await node.store.confirm()
+            standby = await self._assign_standby(id)
+            previous = db.current_replica(node.store.view(), id, node.member, standby)
+            await self._prune(id, previous)
+            self._offered[id] = request = await self._capture(id, previous)
+            try:
+                with node.locks.session(id, _COMPATIBLE):
+                    await self._request(id, standby, request)
+                    await self._prune(id, request.replica)
+                    return
+                raise Interrupted("The transfer was aborted for another operation on the container")
+            finally:
+                del self._offered[id]
+
+    async def _request(self, id: str, standby: int, request: ReplicaRequest) -> None:
+        peers = self._node.peers
+        send = partial(peers.request, standby, "POST", f"/internal/containers/{id}/replica", request)
+        if (response := await run_until(send, partial(peers.wait_offline, standby))) is None:
+            raise Unavailable(f"Lost contact with the standby {member_db.name_of(self._node.store.view(), standby)}")
+        response.metadata()
+
+    async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield the stream of a copy that the standby has been asked to fetch."""
+        request = self._offered.get(id)
+        if request is None or name not in request.parents:
+            raise NodeError("This replication was aborted")
+        pool = next(copy.volume.pool for copy in request.replica.copies if copy.name == name)
+        async with aclosing(replicas_in(self._storage, pool).send(_SENT + id, name, request.parents[name])) as blocks:
+            async for block in blocks:
+                if self._offered.get(id) is not request:
+                    raise NodeError("This replication was aborted")
+                yield block
+
+    async def cached(self) -> set[str]:
+        """Return the IDs of the containers for which this member keeps parent copies."""
+        sets = [name for replicas in all_replicas(self._storage) for name in await replicas.sets()]
+        return {name.removeprefix(_SENT) for name in sets if name.startswith(_SENT)}
+
+    async def forget(self, id: str) -> None:
+        """Delete the parent copies of a container that this member no longer replicates."""
+        async with self._node.locks.hold(_SENT + id, "replicate"):
+            for replicas in all_replicas(self._storage):
+                await replicas.prune(_SENT + id)
+
+    async def _prune(self, id: str, replica: Replica) -> None:
+        """Delete the local copies, except those that can be the parents of the streams that follow `replica`."""
+        view = self._node.store.view()
+        kept = {copy.name for copy in replica.copies if not copy.volume.kind.is_snapshot}
+        pools = {group[-1].pool for group in db.replicated_volumes(view, expand(view, id))}
+        for pool in pools | {copy.volume.pool for copy in replica.copies if policy.pool_driver(view, copy.volume.pool)}:
+            await replicas_in(self._storage, pool).prune(_SENT + id, kept)
+
+    async def _capture(self, id: str, previous: Replica) -> ReplicaRequest:
+        """Capture a container's volumes at one instant, and the snapshots that the replica `previous` lacks."""
+        node = self._node
+        async with node.locks.hold(id, SCHEDULED), AsyncExitStack() as stack:
+            check_created(intents.readable(node, id))
+            for *_snapshots, volume in db.replicated_volumes(node.store.view(), expand(node.store.view(), id)):
+                if volume.kind is Kind.CUSTOM:
+                    await stack.enter_async_context(self._storage.volumes.snapshots.locked(volume.id, "replicate"))
+            view, instance = node.store.view(), self._runner.reports.expand_with_pending(id)
+            groups = db.replicated_volumes(view, instance)
+            copies, parents = list[Copy](), dict[str, str]()
+            for group in groups:
+                parent = db.copy_of(previous, group[-1])
+                for volume in group:
+                    if volume.kind.is_snapshot and (known := db.copy_of(previous, volume)):
+                        copies.append(Copy(volume, known.name))
+                        continue
+                    copies.append(Copy(volume, uuid.uuid4().hex, db.file_state(view, instance, volume)))
+                    parents[copies[-1].name] = parent.name if parent else ""
+                    # On ZFS, a snapshot is a clone that its volume does not descend from.
+                    if policy.pool_driver(view, volume.pool) != "zfs":
+                        parent = copies[-1]
+            new = [copy for copy in copies if copy.name in parents]
+            await self._capture_each(id, (copy for copy in new if copy.volume.kind.is_snapshot))
+            # One volume needs no freeze: its copy is what a power cut would leave.
+            if len(groups) > 1 and (freezer := freezer_for(self._runner.live(id))):
+                await stack.enter_async_context(freezer())
+            taken_at = time.time()
+            await self._capture_each(id, (copy for copy in new if not copy.volume.kind.is_snapshot))
+        return ReplicaRequest(node.member, Replica(tuple(copies), taken_at), parents)
+
+    async def _capture_each(self, id: str, copies: Iterable[Copy]) -> None:
+        for copy in copies:
+            await replicas_in(self._storage, copy.volume.pool).capture(_SENT + id, copy.name, host_volume(copy.volume))
+
+    async def _assign_standby(self, id: str) -> int:
+        node, view = self._node, self._node.store.view()
+        current = next((member for member, replica in replicas_of(view, id) if replica.state == "current"), None)
+        standby = self._choose_standby(view, expand(view, id), current)
+        if standby != current:
+            await node.store.transact(
+                partial(db.assign_standby, id=id, owner=node.member, standby=standby),
+                requestor=f"member:{node.member}",
+                request=f"make {member_db.name_of(view, standby)} the standby of {self._runner.reports.name(id)}",
+            )
+        if standby not in node.members.reachable():
+            raise Unavailable(f"The standby {member_db.name_of(view, standby)} is offline")
+        return standby
+
+    def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
+        """Return the configured standby if it is usable, or else the current one, or else the best other member."""
+        node, workload = self._node, policy.workload(instance)
+        usable = {
+            member.number: member.name
+            for member in member_db.hosts(view)
+            if member.number != node.member
+            and not placement.unsuitable(view, member, workload)
+            and not _has_name_conflict(view, instance, member.number)
+        }
+        reachable = node.members.reachable() & usable.keys()
+        configured = next(
+            (number for number in reachable if usable[number] == instance.config.get(FAILOVER_STANDBY)), 0
+        )
+        if configured:
+            return configured
+        if current is not None and current in usable:
+            replica = view.get(REPLICAS, str(current), instance.id)
+            is_awaited = replica and replica.copies and node.log.liveness().get(current, math.inf) < _REPLACE_AFTER
+            if current in reachable or is_awaited:
+                return current
+        if not reachable:
+            raise NodeError("No member can be the standby: the others are offline, unsuitable, or have a volume's name")
+        standbys = [member for id in view.state.groups(REPLICAS.name) for member, _replica in replicas_of(view, id)]
+        choose = partial(
+            placement.choose_member,
+            view,
+            node,
+            workload,
+            planned=[(member, placement.Workload(instance.project)) for member in standbys],
+            needs_memory=False,
+        )
+        domain = settings_of(view, node.member).failure_domain
+        try:
+            return choose(among={number for number in reachable if settings_of(view, number).failure_domain != domain})
+        except placement.NoMemberFits:
+            return choose(among=reachable)
+
+
+def host_volume(volume: VolumeRef) -> Volume:
+    """Return the storage driver's object for a volume."""
+    return Volume(volume.kind, volume.name)
+
+
+def _has_name_conflict(view: View, instance: Expanded, member: int) -> bool:
+    """Return whether a member has other data under the name of one of a container's volumes."""
+    disks = (disk for _name, disk in policy.volume_disks(instance) if policy.is_replicated(view, disk["pool"]))
+    if any(volumes_db.find(view, instance.project, disk, member) for disk in disks):
+        return True
+    return any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
