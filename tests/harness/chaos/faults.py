@@ -160,8 +160,7 @@ class Faults:
     def cut_one_way(self) -> Callable[[], None]:
         """Drop the packets from one member to another, in one direction only."""
         deaf, other = self._some(2)
-        assert other.host is not None
-        return _filtered(deaf, f"ip saddr {other.host.address} drop")
+        return drop_packets(other, deaf)
 
     def split(self) -> Callable[[], None]:
         """Partition the cluster into two groups."""
@@ -188,6 +187,11 @@ class Faults:
         number = self.rng.randint(1, len(self._members))
         self._switch.throttle(number, self.rng.choice([16, 64, 256]))
         return lambda: self._switch.unthrottle(number)
+
+
+def drop_packets(sender: Daemon, receiver: Daemon) -> Callable[[], None]:
+    """Drop the packets from one member to another, and return a function that ends this."""
+    return _filtered(receiver, f"ip saddr {_addresses([sender])} drop")
 
 
 def _addresses(members: list[Daemon]) -> str:

@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from lxdnode.raft.consensus import install_snapshot, message_checks
 from lxdnode.raft.storage import framing
+from tests.harness.raft import leases
 from tests.harness.raft.membership_churn import MembershipChurn
 from tests.harness.raft.nemesis import Nemesis
 from tests.harness.raft.simulation import Simulation
@@ -20,7 +21,7 @@ _MORE = ("fsync_before_commit", "read_index_quorum", "lost_votes_are_demoted", "
 _COMMITS = ("commit_current_term_only", "commit_only_matched", "commit_removal_first")
 _SNAPSHOTS = ("reject_missing_prefix", "continue_snapshot_transfer", "retain_log_for_transfer")
 _DISKS = ("halt_on_fsync_failure", "reject_on_full_disk", "starts_renew", "torn_ends_are_cut", "holes_are_torn")
-RULES = (*message_checks.NAMES, *_OTHERS, *_MORE, *_COMMITS, *_SNAPSHOTS, *_DISKS)
+RULES = (*message_checks.NAMES, *_OTHERS, *_MORE, *_COMMITS, *_SNAPSHOTS, *_DISKS, *leases.RULES)
 """The names of the safety rules that `off` can disable."""
 
 
@@ -35,7 +36,7 @@ def run_scenario(
     """Run the scenario of a seed and check that the cluster recovers.
 
     Unless `simple` is set, a third of the seeds lose stores and another third also change the membership. In a tenth,
-    syncs fail. `only` restricts the kinds of fault.
+    syncs fail. In a quarter, the members hold leases and fail over a container. `only` restricts the kinds of fault.
 
     Raises:
         Broken: An invariant was violated.
@@ -54,14 +55,18 @@ def _run_scenario(world: Simulation, members: int | None, only: Collection[str],
     count = members or world.rng.choice([3, 3, 3, 5, 7])
     voters = min(count - 1 + count % 2, MAX_VOTERS)
     world.bootstrap(count, voters)
+    has_leases = (seed % 4 == 2 and not only) or set(world.off) & set(leases.RULES)
+    fail_owners = leases.Leases(world).fail_owners if has_leases else lambda: None
     if simple or seed % 3 == 0:
         Nemesis(world, failing=failing, only=only).run(SECONDS)
+        fail_owners()
         _depend_on_lagging_voter(world)
         world.settle()
     else:
         turnover = MembershipChurn(world, voters)
         changing = turnover if seed % 3 == 1 and count < 10 else None
         Nemesis(world, damage=True, failing=failing, turnover=changing, only=only).run(SECONDS)
+        fail_owners()
         world.settle(at_rest=lambda: not turnover.wanted)
     return world
 

@@ -61,6 +61,7 @@ def _run(options: argparse.Namespace) -> int:
         sums["acknowledged transactions"] += len(world.acknowledged)
         sums["terms"] += max(world.leaders, default=0)
         sums["snapshots installed"] += world.snapshots
+        sums["failovers"] += world.failovers
         sums["stores lost and fetched"] += world.resyncs
     counts = ", ".join(f"{count:,} {what}" for what, count in sums.items())
     print(f"{options.seeds} seeds in {time.monotonic() - started:.0f} s: {counts}; {len(failed)} failed")

@@ -84,7 +84,7 @@ class Simulation:
         self.acknowledged: dict[str, Outcome] = {}
         self.marked: set[str] = set()  # Transactions that write their ID to the table "done".
         self.highest = 1
-        self.snapshots = self.resyncs = 0
+        self.snapshots = self.resyncs = self.failovers = 0
         self.installed: dict[int, set[int]] = defaultdict(set)  # Indexes of the snapshots that each member installed.
         self.cluster = CLUSTER
 

@@ -3,12 +3,14 @@
 Requires the rbd kernel module, which scripts/uml and the much slower scripts/lab provide.
 """
 
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from tests.harness import failover
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.pools import C1, check_refresh_of_copy, check_restore_after_restart, create, read, start, write
@@ -308,3 +310,37 @@ def test_data_pool_features_and_usage_of_unmounted_volumes(place: CephCluster) -
     assert place.one.get("/1.0/instances/c1/snapshots/s1")["size"] == -1
     place.one.delete(C1)
     place.one.delete(f"{POOLS}/split")
+
+
+@pytest.mark.extension("cluster_healing")
+def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephCluster) -> None:
+    """Only the daemon hangs. Its host still reaches Ceph, which alone would never release the lock."""
+    failover.wait_for_voters(pool.members)
+    launch(pool)
+    pool.two.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+    pool.two.patch(C1, {"devices": pool.two.get(C1)["devices"] | {"data": disk}})
+    pool.two.patch(C1, {"config": {"cluster.failover": "true"}})
+    failover.set_threshold(pool.two, 20)
+    failover.wait_protected(pool.two, "c1")
+    pool.one.post(f"{C1}/exec", {"command": ["sh", "-c", "echo -n kept | tee /root/note /data/note; sync"]})
+    blocked = pool.ceph.run("ceph", "osd", "blocklist", "ls").splitlines()
+    pool.one.signal(signal.SIGSTOP)
+    try:
+        with failover.CopyObserver("c1") as observer:
+            within(300, "c1 has failed over", lambda: pool.two.get(C1)["location"] != pool.one.name)
+            within(300, "c1 runs again", lambda: pool.two.get(C1)["status"] == "Running")
+    finally:
+        pool.one.signal(signal.SIGCONT)
+    failover.set_threshold(pool.two, 0)
+    assert len(observer.seen) == 2 and not observer.overlaps
+    assert len(pool.ceph.run("ceph", "osd", "blocklist", "ls").splitlines()) == len(blocked) + 2
+    assert read(pool.two) == pool.two.request("GET", f"{C1}/files?path=/data/note")[2].decode() == "kept"
+    within(60, "the old member releases the volume", lambda: not (pool.one.directory / "containers/c1").is_symlink())
+    pool.two.put(f"{C1}/state", {"action": "stop", "force": True})
+    move(pool.one, pool.one)
+    start(pool.one)
+    pool.one.post(f"{C1}/exec", {"command": ["sh", "-c", "echo -n back > /data/note; sync"]})
+    assert pool.one.request("GET", f"{C1}/files?path=/data/note")[2] == b"back"
+    pool.one.lxc("delete", "--force", "c1", timeout=300)
+    pool.one.delete(f"{POOLS}/shared/volumes/custom/data")

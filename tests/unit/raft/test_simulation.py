@@ -8,12 +8,13 @@ import pytest
 from lxdnode.raft.consensus.pysyncobj_adapter import HEARTBEAT
 from lxdnode.raft.storage.compaction import Limits
 from lxdnode.raft.storage.log import Diverged
+from tests.harness.raft import leases
 from tests.harness.raft.scenarios import run_scenario
 from tests.harness.raft.simulation import InvariantViolation, Simulation
 from tests.harness.raft.transactions import increment_counter
 
 QUICK, ALL = 6, 60
-NEEDED = ("keep_matching_entries", "read_index_quorum", "fsync_before_ack")
+NEEDED = ("keep_matching_entries", "read_index_quorum", "fsync_before_ack", *leases.RULES)
 
 
 def _seeds(rule: str) -> range:

@@ -1,0 +1,199 @@
+"""Inject seeded faults into a cluster with a protected container, and check that two copies never run at once.
+
+Fault durations are spread around the moments at which the lease runs out and at which another member takes over.
+"""
+
+import argparse
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from random import Random
+
+from scripts.busybox import assemble, find_busybox, unified
+from tests.harness import failover
+from tests.harness.chaos.faults import CLOCK_OFFSETS, drop_packets
+from tests.harness.chaos.preload_faults import PreloadFaults, build
+from tests.harness.crash.points import ROOT
+from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+
+End = Callable[[], object]
+_DURATIONS = (2.0, 5.5, 9.0, 10.5, 11.0, 11.5, 13.0, 15.0, 15.0)
+"""Seconds. With the shortest threshold, a lease runs out after 5, and the takeover begins after about 10.5."""
+
+
+class TwoCopies(AssertionError):
+    """Two copies of the container ran at the same time."""
+
+
+class FailoverChaos:
+    """A cluster of three with one protected container, on which any number of runs can be made."""
+
+    def __init__(self, cluster: Cluster, clocks: dict[str, PreloadFaults]) -> None:
+        self._cluster = cluster
+        self._clocks = clocks
+        self._name = f"chaos{os.getpid()}"
+        cluster[1].lxc("launch", "bb", self._name, "--target", "m1", "-c", "cluster.failover=true")
+
+    def run(self, seed: int, fault: str = "") -> str:
+        """Make one run and describe it. A given `fault` replaces the seed's, and lasts until the failover.
+
+        Raises:
+            TwoCopies: The fencing has failed.
+            AssertionError: The container did not run again, or a replicated write was lost.
+        """
+        rng, first = Random(seed), self._cluster[1]
+        owner = self._settle()
+        first.call("POST", f"/1.0/instances/{self._name}/files?path=/root/seed", str(seed).encode())
+        within(scaled_timeout(30), "a replication", lambda: first.post(f"/1.0/instances/{self._name}/replica", {}))
+        others = rng.sample([member for member in self._cluster.members if member is not owner], 2)
+        faults = {function.__name__[1:]: function for function in self._faults()}
+        is_given, fault = bool(fault), fault or rng.choice(sorted(faults))
+        duration = rng.choice(_DURATIONS) + rng.random()
+        jumps = rng.sample(sorted(self._clocks), rng.randint(0, 3))
+        with failover.CopyObserver(self._name) as observer:
+            ends = faults[fault](owner, others)
+            time.sleep(before_jump := rng.uniform(0, duration))
+            for name in jumps:
+                self._clocks[name].set_clock(rng.choice(CLOCK_OFFSETS))
+            time.sleep(duration - before_jump)
+            for name in jumps:
+                self._clocks[name].set_clock(0)
+            if is_given:
+                failover.wait_running(others[0], self._name, not_on=owner)
+                within(10, "the new copy is seen", lambda: len(observer.seen) > 1)
+            for end in rng.sample(ends, len(ends)):
+                end()
+            if not observer.overlaps:
+                now = self._settle()
+        if observer.overlaps:
+            raise TwoCopies(f"seed {seed}, {fault} for {duration:.1f} s: {sorted(map(sorted, observer.overlaps))}")
+        assert first.request("GET", f"/1.0/instances/{self._name}/files?path=/root/seed")[2] == str(seed).encode()
+        self._forget_diverged(owner)
+        outcome = f"stayed on {owner.name}" if now is owner else f"failed over from {owner.name} to {now.name}"
+        return f"seed {seed}: {fault} for {duration:.1f} s, {len(jumps)} clock jumps: {outcome}"
+
+    def _settle(self) -> Daemon:
+        """Wait until the cluster is healthy and one protected copy runs, and return its member."""
+        for member in self._cluster.members:
+            member.wait_ready(30)
+        failover.wait_for_voters(self._cluster)
+        failover.wait_protected(self._cluster[1], self._name, 60)
+        location = failover.wait_running(self._cluster[1], self._name)
+        within(scaled_timeout(10), "one copy runs", lambda: len(failover.running_copies(self._name)) == 1)
+        return next(member for member in self._cluster.members if member.name == location)
+
+    def _forget_diverged(self, member: Daemon) -> None:
+        names = [item["name"] for item in member.get("/internal/unknown") if "-diverged-" in item["name"]]
+        if names:
+            within(
+                10, "the diverged data is deleted", lambda: member.post("/internal/unknown/forget", {"names": names})
+            )
+
+    def _faults(self) -> list[Callable[[Daemon, list[Daemon]], list[End]]]:
+        return [
+            *(self._partition, self._cut_inbound, self._cut_outbound, self._cut_one_pair, self._partition_all),
+            *(self._stop_daemon, self._stop_daemon_and_kill_fence, self._stop_daemon_and_fence, self._stop_others),
+            *(self._kill_daemon, self._kill_daemon_and_fence, self._partition_and_restart, self._power_off),
+        ]
+
+    def _partition(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        return [*self._cut_inbound(owner, others), *self._cut_outbound(owner, others)]
+
+    def _cut_inbound(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        return [drop_packets(other, owner) for other in others]
+
+    def _cut_outbound(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        return [drop_packets(owner, other) for other in others]
+
+    def _cut_one_pair(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        leader = self._cluster.leader()
+        return [drop_packets(owner, others[0] if leader is owner else leader)]
+
+    def _partition_all(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        return [*self._partition(owner, others), drop_packets(*others)]
+
+    def _stop_daemon(self, owner: Daemon, _others: list[Daemon]) -> list[End]:
+        owner.signal(signal.SIGSTOP)
+        return [lambda: owner.signal(signal.SIGCONT)]
+
+    def _stop_daemon_and_kill_fence(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        ends = self._stop_daemon(owner, others)
+        _kill_fence(owner)
+        return ends
+
+    def _stop_daemon_and_fence(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        os.kill(pid := failover.fence_processes(owner)[0], signal.SIGSTOP)
+        return [*self._stop_daemon(owner, others), lambda: os.kill(pid, signal.SIGCONT)]
+
+    def _stop_others(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        return [end for other in others for end in self._stop_daemon(other, [])]
+
+    def _kill_daemon(self, owner: Daemon, _others: list[Daemon]) -> list[End]:
+        owner.kill()
+        return [owner.start]
+
+    def _kill_daemon_and_fence(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        ends = self._kill_daemon(owner, others)
+        _kill_fence(owner)
+        return ends
+
+    def _partition_and_restart(self, owner: Daemon, others: list[Daemon]) -> list[End]:
+        ends = self._partition(owner, others)
+        owner.kill()
+        owner.start()
+        return ends
+
+    def _power_off(self, owner: Daemon, _others: list[Daemon]) -> list[End]:
+        failover.power_off(owner)
+        return [owner.start]
+
+
+def _kill_fence(member: Daemon) -> None:
+    """Kill both original processes of the fence, the second once the first has been replaced."""
+    for pid in failover.fence_processes(member):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+        within(10, "the fence is a pair", lambda pid=pid: len(set(failover.fence_processes(member)) - {pid}) == 2)
+
+
+@contextmanager
+def failover_chaos(directory: Path, image: bytes, *, fencing: bool = True) -> Iterator[FailoverChaos]:
+    """Run the cluster for chaos runs in `directory`. Without `fencing`, its fences kill nothing."""
+    cluster, library = Cluster(directory, 3, f"lf{os.getpid():x}", "10.98.0"), build(directory)
+    clocks = {member.name: PreloadFaults(member, library) for member in cluster.members}
+    for member in () if fencing else cluster.members:
+        member.program = [sys.executable, "-m", "tests.harness.chaos.unsafe_daemon", "fencing"]
+        member.extra["PYTHONPATH"] = f"{ROOT}:{ROOT}/src"
+    with failover.failover_cluster(cluster, image):
+        yield FailoverChaos(cluster, clocks)
+
+
+def main() -> int:
+    """Run the command line and return 0 if every run passed."""
+    parser = argparse.ArgumentParser(prog="scripts/chaos failover", description=__doc__)
+    parser.add_argument("--runs", type=int, default=50)
+    parser.add_argument("--seed", type=int, default=0, help="seed of the first run")
+    parser.add_argument("--off", choices=["fencing"], help="disable the fence, to verify that the check notices")
+    options = parser.parse_args()
+    directory = Path(tempfile.mkdtemp(prefix="lxdn-chaos-", dir="/tmp"))
+    directory.chmod(0o711)
+    try:
+        with failover_chaos(directory, unified(assemble(find_busybox())), fencing=not options.off) as chaos:
+            for seed in range(options.seed, options.seed + options.runs):
+                print(chaos.run(seed), flush=True)
+    except AssertionError as error:
+        print(f"failed: {error}\nthe members' logs: {directory}/*.log")
+        return 1
+    shutil.rmtree(directory, ignore_errors=True)
+    print(f"{options.runs} runs: two copies never ran at once")
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

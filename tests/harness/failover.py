@@ -1,0 +1,150 @@
+"""A cluster with failover, the death and return of its hosts, and an observer that detects two running copies."""
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Self
+
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.linux import cgroup
+from tests.harness.daemons import Cluster, Daemon, processes_of, scaled_timeout, within
+from tests.harness.servers import BRIDGE, PROFILE
+
+THRESHOLD = 5
+"""The shortest `cluster.healing_threshold`."""
+FAILOVER_TIMEOUT = 40
+"""Seconds within which a failover with that threshold must be complete on an idle machine."""
+
+
+@contextmanager
+def failover_cluster(cluster: Cluster, image: bytes, threshold: int = THRESHOLD) -> Iterator[Cluster]:
+    """Run a cluster whose default pool is on btrfs, with the image alias `bb`."""
+    try:
+        pool = {"name": "default", "driver": "btrfs"}
+        cluster.start().form(storage_pools=[pool], networks=[BRIDGE], profiles=[PROFILE])
+        fingerprint = cluster[1].call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+        cluster[1].post("/1.0/images/aliases", {"name": "bb", "target": fingerprint})
+        wait_for_voters(cluster)
+        set_threshold(cluster[1], threshold)
+        yield cluster
+    finally:
+        cluster.stop()
+        for member in cluster.members:
+            Fence(member.directory).stop()
+
+
+def wait_for_voters(cluster: Cluster) -> None:
+    """Wait until all members are online voters, so that the cluster survives the loss of any one."""
+
+    def all_vote() -> bool:
+        members = cluster[1].get("/internal/cluster/status")["members"]
+        return all(member["role"] != "spare" and member["heartbeat_age"] < 1 for member in members)
+
+    within(scaled_timeout(30), "all members vote", all_vote)
+
+
+def set_threshold(member: Daemon, seconds: int) -> bool:
+    """Set `cluster.healing_threshold`. Returns True, for `within`."""
+    member.patch("/1.0", {"config": {"cluster.healing_threshold": str(seconds)}})
+    return True
+
+
+def status(member: Daemon, name: str) -> dict[str, Any]:
+    """Return a container's entry in GET /1.0/cluster/failover."""
+    return next(entry for entry in member.get("/1.0/cluster/failover") if entry["name"] == name)
+
+
+def wait_protected(member: Daemon, name: str, timeout: float = 30) -> dict[str, Any]:
+    """Wait until a container would fail over, and return its status."""
+
+    def protected() -> dict[str, Any]:
+        current = status(member, name)
+        assert current["status"] == "Protected", current
+        return current
+
+    result: dict[str, Any] = within(scaled_timeout(timeout), f"{name} is protected", protected)
+    return result
+
+
+def wait_running(member: Daemon, name: str, *, not_on: Daemon | None = None) -> str:
+    """Wait until a container runs on a member other than `not_on`, and return that member's name."""
+
+    def location() -> str:
+        instance = member.get(f"/1.0/instances/{name}")
+        assert instance["status"] == "Running" and instance["location"] != (not_on and not_on.name), instance[
+            "location"
+        ]
+        assert member.get(f"/1.0/instances/{name}/state")["status"] == "Running"
+        return str(instance["location"])
+
+    return str(within(scaled_timeout(FAILOVER_TIMEOUT), f"{name} runs", location))
+
+
+def fence_processes(member: Daemon) -> list[int]:
+    """Return the PIDs of a member's fence."""
+    pids = []
+    for pid in processes_of(member.directory):
+        with suppress(OSError):
+            if b"fence/process.py" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                pids.append(pid)
+    return pids
+
+
+def power_off(member: Daemon) -> None:
+    """Kill everything on a member's host, and clear what a reboot would."""
+    member.kill()
+    for pid in fence_processes(member):  # Each would otherwise replace the other.
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGSTOP)
+    Fence(member.directory).stop()
+    member.clean_up()
+    within(scaled_timeout(10), f"nothing runs on {member.name}", lambda: not processes_of(member.directory))
+
+
+def running_copies(name: str) -> set[str]:
+    """Return the cgroups that have processes of a container. It needs a name that no other test uses."""
+    layout = cgroup.detect()
+    mount = layout.unified or layout.hierarchies["freezer"]
+    populated = set()
+    for group in mount.glob(f"lxd-node.payload.{name}.*"):
+        with suppress(OSError):
+            if any(file.read_text() for file in group.rglob("cgroup.procs")):
+                populated.add(group.name)
+    return populated
+
+
+class CopyObserver:
+    """Watches the cgroups during a block, independently of the daemons, for two copies of a container.
+
+    Attributes:
+        overlaps: Each set of cgroups that had processes at the same time.
+        seen: Every cgroup that had processes.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._done = threading.Event()
+        self._thread = threading.Thread(target=self._watch)
+        self.overlaps: set[frozenset[str]] = set()
+        self.seen: set[str] = set()
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._done.set()
+        self._thread.join()
+
+    def _watch(self) -> None:
+        while not self._done.is_set():
+            copies = running_copies(self._name)
+            self.seen |= copies
+            # One reading is not atomic, and could see the old copy just before its end and then the new one.
+            if len(copies) > 1 and len(both := copies & running_copies(self._name)) > 1:
+                self.overlaps.add(frozenset(both))
+            time.sleep(0.02)

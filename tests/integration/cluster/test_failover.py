@@ -1,0 +1,251 @@
+"""Failover of protected containers on btrfs, with real daemons, fences and containers."""
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness import failover
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.servers import PREFIX
+
+NAME = f"web{os.getpid()}"
+URL = f"/1.0/instances/{NAME}"
+VOLUME = "/1.0/storage-pools/default/volumes/custom/data"
+PATIENT = 600
+"""A threshold that no stall of a loaded machine reaches, for the tests that expect no failover."""
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
+    with failover.failover_cluster(Cluster(directory / "c", 3, PREFIX + "f"), image, PATIENT) as created:
+        yield created
+
+
+@pytest.fixture
+def web(cluster: Cluster) -> Iterator[Daemon]:
+    """A protected container that runs on m1, with m2 as its standby. Yields m3, through which it is managed."""
+    api = cluster[3]
+    keys = ("cluster.failover=true", "cluster.failover.standby=m2", "cluster.failover.interval=3600")
+    api.lxc("launch", "bb", NAME, "--target", "m1", *(f"--config={key}" for key in keys))
+    failover.wait_protected(api, NAME)
+    yield api
+    failover.set_threshold(api, PATIENT)
+    for url in api.get("/1.0/instances"):
+        api.lxc("delete", "--force", url.rpartition("/")[2])
+    for member in cluster.members:
+        within(scaled_timeout(30), f"{member.name} has no replica", lambda member=member: not replica_data(member))
+        within(scaled_timeout(30), "the fence has exited", lambda member=member: not failover.fence_processes(member))
+
+
+def replica_data(member: Daemon) -> list[Path]:
+    return list(member.mounted.glob("storage-pools/default/images/.replica-*"))
+
+
+def write(api: Daemon, path: str, text: str) -> None:
+    api.call("POST", f"{URL}/files?path={path}", text.encode())
+
+
+def read(api: Daemon, path: str, url: str = URL) -> str:
+    return api.request("GET", f"{url}/files?path={path}")[2].decode()
+
+
+def replicate(api: Daemon) -> None:
+    api.command("failover", "replicate", NAME)
+
+
+def shorten_lease(api: Daemon, member: Daemon) -> None:
+    """Set the shortest threshold, and wait until a member's lease has it."""
+    failover.set_threshold(api, failover.THRESHOLD)
+
+    def is_short() -> bool:
+        entries = api.get("/internal/history?limit=20")["entries"]
+        changes = (change for entry in entries for change in entry["changes"])
+        leases = [change["after"] for change in changes if change["key"] == f"leases//{member.name[1:]}"]
+        return bool(leases) and leases[-1]["duration"] == failover.THRESHOLD
+
+    within(scaled_timeout(10), "the lease is short", is_short)
+
+
+def warnings(api: Daemon) -> str:
+    return json.dumps([item for item in api.get("/1.0/warnings?recursion=1") if item["status"] == "new"])
+
+
+@pytest.mark.extension("cluster_healing")
+def test_container_fails_over_with_its_volume_and_snapshots(cluster: Cluster, web: Daemon) -> None:
+    web.lxc("storage", "volume", "create", "default", "data", "--target", "m1")
+    web.lxc("config", "device", "add", NAME, "data", "disk", "pool=default", "source=data", "path=/data")
+    write(web, "/root/note", "in the snapshot")
+    web.lxc("snapshot", NAME, "kept")
+    web.lxc("storage", "volume", "snapshot", "default", "data", "kept")
+    large = os.urandom(8 << 20)
+    web.call("POST", f"{URL}/files?path=/root/large", large)
+    replicate(web)
+    for path in ("/root/note", "/data/note"):
+        write(web, path, "replicated")
+    before = cluster.switch.bytes_transferred(2)
+    replicate(web)
+    assert cluster.switch.bytes_transferred(2) - before < len(large) / 4
+    for path in ("/root/note", "/data/note"):
+        write(web, path, "diverged")
+    assert web.get(f"{URL}/state")["failover"]["standby"] == "m2"
+    assert f'replica_age_seconds{{name="{NAME}",project="default",standby="m2"}}' in metrics(cluster[1])
+    shorten_lease(web, cluster[1])
+
+    with failover.CopyObserver(NAME) as observer:
+        failover.power_off(cluster[1])
+        assert failover.wait_running(web, NAME, not_on=cluster[1]) == "m2"
+        failover.set_threshold(web, PATIENT)
+        cluster[1].start().wait_ready()
+
+    assert not observer.overlaps
+    assert web.lxc("exec", NAME, "--", "cat", "/root/note", "/data/note").stdout == b"replicated" * 2
+    assert web.get(VOLUME)["location"] == "m2"
+    assert web.get(f"{VOLUME}/snapshots") == [f"{VOLUME}/snapshots/kept"]
+    entries = web.get("/internal/history")["entries"]
+    events = {event["action"]: event["context"] for entry in entries for event in entry["events"]}
+    assert (events["instance-failed-over"]["from"], events["instance-failed-over"]["to"]) == ("m1", "m2")
+    assert {"cluster-member-fenced", "cluster-member-healed"} <= events.keys()
+    assert not [entry for entry in entries if entry["author"] == "replication"]
+    assert failover.wait_protected(web, NAME)["standby"] != "m2"
+    web.lxc("restore", NAME, "kept")
+    assert read(web, "/root/note") == "in the snapshot"
+    check_diverged_data(cluster[1])
+    web.lxc("delete", "--force", NAME)
+    web.delete(VOLUME)
+
+
+def metrics(member: Daemon) -> str:
+    return member.request("GET", "/1.0/metrics")[2].decode()
+
+
+def check_diverged_data(old: Daemon) -> None:
+    """The returned member keeps its data under another name, where it can be read and then deleted."""
+
+    def orphans() -> list[str]:
+        names = [item["name"] for item in old.get("/internal/unknown")]
+        assert len(names) == 4 and sum("-diverged-" in name for name in names) == 3, names
+        return names
+
+    within(scaled_timeout(20), "the diverged data is set aside", orphans)
+    assert "-diverged-" in warnings(old)
+    [name] = [orphan.rpartition("/")[2] for orphan in orphans() if "/containers/" in orphan]
+    volume = "data" + name.removeprefix(NAME)
+    within(scaled_timeout(20), "adoption", lambda: old.command("adopt", "--yes", name, f"default_{volume}"))
+    old.lxc("start", name)
+    assert old.lxc("exec", name, "--", "cat", "/root/note", "/data/note").stdout == b"diverged" * 2
+    adopted, original = (old.get(f"/1.0/instances/{one}")["expanded_config"] for one in (name, NAME))
+    assert adopted["volatile.eth0.hwaddr"] != original["volatile.eth0.hwaddr"]
+    old.lxc("delete", "--force", name)
+    old.lxc("storage", "volume", "delete", "default", volume)
+    forget_orphans(old)
+
+
+def forget_orphans(member: Daemon) -> None:
+    def forget() -> bool:
+        if names := [item["name"] for item in member.get("/internal/unknown")]:
+            member.post("/internal/unknown/forget", {"names": names})
+        return not names
+
+    within(scaled_timeout(20), "the orphans are deleted", forget)
+
+
+def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) -> None:
+    devices = {
+        "mounts the host's /tmp": {"type": "disk", "source": "/tmp", "path": "/mnt"},
+        "is a unix-char device of the host": {"type": "unix-char", "path": "/dev/kmsg"},
+        "listens on the host's address": {"type": "proxy", "listen": "tcp:10.94.0.1:80", "connect": "tcp:127.0.0.1:80"},
+    }
+    for reason, device in devices.items():
+        with pytest.raises(ApiError, match=f'cannot have cluster.failover=true: its device "x" {reason}'):
+            web.patch(URL, {"devices": {"x": device}})
+    with pytest.raises(ApiError, match="mounts the host's /tmp"):
+        web.patch("/1.0/profiles/default", {"devices": {"x": devices["mounts the host's /tmp"]}})
+    with pytest.raises(ApiError, match='"m9" is not a cluster member'):
+        web.patch(URL, {"config": {"cluster.failover.standby": "m9"}})
+    web.post("/1.0/storage-pools", {"name": "plain", "driver": "dir"})
+    new = {"name": "other", "source": {"type": "none"}, "config": {"cluster.failover": "true"}}
+    with pytest.raises(ApiError, match='is on the dir pool "plain", which is neither shared nor replicated'):
+        web.post("/1.0/instances", new | {"devices": {"root": {"type": "disk", "path": "/", "pool": "plain"}}})
+    with pytest.raises(ApiError, match="it is ephemeral"):
+        web.post("/1.0/instances", new | {"ephemeral": True})
+    web.delete("/1.0/storage-pools/plain")
+    web.lxc("storage", "volume", "create", "default", "data", "--target", "m1")
+    disk = {"data": {"type": "disk", "pool": "default", "source": "data", "path": "/data"}}
+    web.patch(URL, {"devices": disk})
+    with pytest.raises(ApiError, match=f'it fails over together with container "{NAME}"'):
+        web.post("/1.0/instances?target=m1", new | {"config": {}, "devices": disk})
+    with pytest.raises(ApiError, match="must be 0, or at least 5 seconds"):
+        failover.set_threshold(web, 4)
+    failover.set_threshold(web, 0)
+    assert "cluster.healing_threshold is not set" in warnings(web)
+    within(scaled_timeout(20), "the fence has exited", lambda: not failover.fence_processes(cluster[1]))
+    assert web.get(f"{URL}/state")["status"] == "Running"
+    web.lxc("delete", "--force", NAME)
+    web.delete(VOLUME)
+
+
+@pytest.mark.slow
+def test_restart_and_election_cause_no_failover(cluster: Cluster, web: Daemon) -> None:
+    """A terminated daemon may take longer to return than the threshold, as in an upgrade."""
+    owner = cluster[1]
+    shorten_lease(web, owner)
+    pid = web.get(f"{URL}/state")["pid"]
+    owner.terminate()
+    with pytest.raises(AssertionError):
+        within(12, "the container is killed", lambda: not Path(f"/proc/{pid}").exists())
+    within(scaled_timeout(20), "a commit", lambda: failover.set_threshold(web, PATIENT))
+    owner.start().wait_ready()
+    failover.wait_for_voters(cluster)
+    (leader := cluster.leader()).kill()
+    leader.start().wait_ready()
+    failover.wait_for_voters(cluster)
+    assert web.get(f"{URL}/state")["pid"] == pid
+
+
+@pytest.mark.slow
+def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Daemon) -> None:
+    owner = cluster[1]
+    web.lxc("launch", "bb", "plain", "--target", "m1")
+    web.lxc("config", "set", NAME, "boot.autostart=false")
+    shorten_lease(web, owner)
+    for other in cluster.members[1:]:
+        other.signal(signal.SIGSTOP)
+    try:
+        within(scaled_timeout(20), "it is fenced", lambda: owner.get(f"{URL}/state")["status"] == "Stopped")
+        assert owner.get("/1.0/instances/plain/state")["status"] == "Running"
+        with pytest.raises(ApiError, match=r"this member has no lease \(this member cannot reach a quorum\)"):
+            owner.put(f"{URL}/state", {"action": "start"})
+    finally:
+        for other in cluster.members[1:]:
+            other.signal(signal.SIGCONT)
+    assert failover.wait_running(web, NAME) == "m1"
+
+
+@pytest.mark.slow
+def test_clean_shutdown_fails_over_without_loss(cluster: Cluster, web: Daemon) -> None:
+    write(web, "/root/note", "last write")
+    shorten_lease(web, cluster[1])
+    cluster[1].command("shutdown")
+    assert failover.wait_running(web, NAME, not_on=cluster[1]) == "m2"
+    failover.set_threshold(web, PATIENT)
+    assert read(web, "/root/note") == "last write"
+    cluster[1].start().wait_ready()
+    within(scaled_timeout(20), "the data is set aside", lambda: "-diverged-" in warnings(cluster[1]))
+    forget_orphans(cluster[1])
+
+
+@pytest.mark.slow
+def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
+    """This test comes last, because it removes a member."""
+    write(web, "/root/note", "replicated")
+    replicate(web)
+    failover.power_off(cluster[1])
+    within(scaled_timeout(30), "m1 is removed", lambda: web.delete("/1.0/cluster/members/m1?force=1") or True)
+    del cluster.members[0]
+    standby = cluster.members[0]
+    within(scaled_timeout(30), "adoption", lambda: standby.command("adopt", "--yes", NAME))
+    assert read(standby, "/root/note") == "replicated"

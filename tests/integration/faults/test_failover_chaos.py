@@ -1,0 +1,21 @@
+"""Short forms of `scripts/chaos failover`."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.harness.chaos.failover import TwoCopies, failover_chaos
+
+pytestmark = pytest.mark.slow
+
+
+def test_fence_kills_the_container_of_a_hung_daemon_even_after_its_own_death(directory: Path, image: bytes) -> None:
+    (own := directory / "on").mkdir(mode=0o711)
+    with failover_chaos(own, image) as chaos:
+        assert "failed over" in chaos.run(1, "stop_daemon_and_kill_fence")
+
+
+def test_check_notices_two_copies_without_fencing(directory: Path, image: bytes) -> None:
+    (own := directory / "off").mkdir(mode=0o711)
+    with failover_chaos(own, image, fencing=False) as chaos, pytest.raises(TwoCopies):
+        chaos.run(1, "stop_daemon")
