@@ -46,7 +46,7 @@ UNTRUSTED = re.compile(
     r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch)"
 )
 WITHOUT_PROJECT = re.compile(
-    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*|1\.0/projects)"
+    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)|1\.0/projects)"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
 )
 IN_PROJECT = re.compile(
