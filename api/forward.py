@@ -15,6 +15,7 @@ from lxdnode.api.member_connections import WINDOW, ConnectionBroken, ConnectionP
 from lxdnode.api.request import ApiRequest, Body
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.members.records import is_witness
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
 
@@ -57,6 +58,15 @@ class OnOtherMember(Exception):
     def __init__(self, member: int) -> None:
         super().__init__(f"the object is on member {member}")
         self.member = member
+
+
+def leave_witness(request: ApiRequest) -> None:
+    """On a witness, raise OnOtherMember to forward a request that needs storage to a reachable member that has it."""
+    view = request.node.store.view()
+    if is_witness(view, request.node.member) and request.caller.member is None:
+        hosts = [number for number in request.node.members.reachable() if not is_witness(view, number)]
+        if hosts:
+            raise OnOtherMember(min(hosts))
 
 
 class Client(Protocol):

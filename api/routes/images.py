@@ -10,7 +10,7 @@ from quart.wrappers import Response
 
 from lxdnode.api import image_transfer
 from lxdnode.api.filtering import apply_filter
-from lxdnode.api.forward import forward
+from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission, limit_upload
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync
@@ -86,6 +86,8 @@ async def create_image(request: ApiRequest) -> Response:
         return await _receive(request, request.stream(), token)
     if not request.caller.trusted:
         raise Forbidden  # Another request has used the token since this one was authorized.
+    if request.headers.get("content-type", "").startswith(("application/octet-stream", "multipart/")):
+        leave_witness(request)
     chunks = request.stream()
     first = await anext(chunks, b"")
     is_json = request.headers.get("content-type", "").startswith("application/json")
@@ -169,6 +171,8 @@ async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response
         raise Invalid(f'Cannot add an image of type "{source.image_type}": lxd-node supports containers only')
     if source.type in ("container", "snapshot"):  # Otherwise the project is one on the other server.
         request.require_project(source.project)
+    else:
+        leave_witness(request)
     is_snapshot = "/" in source.name
     if source.name and source.type == ("snapshot" if is_snapshot else "container"):
         member = instance_db.owner(

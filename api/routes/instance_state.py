@@ -23,7 +23,7 @@ from lxdnode.node.instances.failover import policy as failover_policy
 from lxdnode.node.instances.failover import status as failover_status
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Container, Status
-from lxdnode.node.members.db import check_not_evacuated, name_of
+from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
 from lxdnode.node.store import lifecycle_events
@@ -79,7 +79,6 @@ async def change_state(request: ApiRequest) -> Response:
     container = await find_local_container(request)
     body = await request.json(StatePut)
     action = _action(body)
-    _check_may_start(request, body)
     await request.services.containers.boot.may_start.wait()
     return start_operation(
         request,
@@ -107,7 +106,6 @@ async def change_all_states(request: ApiRequest) -> Response:
     work: dict[str, Callable[[], Awaitable[None]]] = {}
     for id, container in selected.items():
         if container.member == request.node.member:
-            _check_may_start(request, body.state)
             work[f"Instance: {container.name}"] = partial(
                 action.run, request.services.containers.lifecycle, id, body.state
             )
@@ -128,11 +126,6 @@ async def change_all_states(request: ApiRequest) -> Response:
             requestor=request.caller.author,
         )
     )
-
-
-def _check_may_start(request: ApiRequest, body: StatePut) -> None:
-    if body.action == "start":
-        check_not_evacuated(request.node.store.view(), request.node.member)
 
 
 def _action(body: StatePut) -> _Action:

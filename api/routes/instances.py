@@ -414,6 +414,7 @@ def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost)
     project = get_project(view, body.project or container.project).name
     _check_movable(view, container, project, name)
     if project != container.project:  # Fail before the volume is copied to another pool.
+        placement.check_project(view, project, request.node.member)
         request.node.store.dry_run(lambda tx: instance_db.rename(tx, container.id, name, project))
     pool = view.get_by_name(POOLS, body.pool or container.container.pool)[1].name
     own, requestor = request.services.containers, request.caller.author

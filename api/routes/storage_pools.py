@@ -4,14 +4,13 @@ from urllib.parse import quote
 
 from quart.wrappers import Response
 
-from lxdnode.api.forward import forward
+from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.node.cluster_resources import db as definition_db
-from lxdnode.node.members.records import is_witness
 from lxdnode.node.projects.records import profile_url
 from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.records import POOLS, custom_volume_url
@@ -54,8 +53,7 @@ async def create_pool(request: ApiRequest) -> Response:
     if (member := request.target(view)) is not None:
         await request.transact(lambda tx: pools_db.define(tx, record, member))
         return created(_url(body.name))
-    if host := _host_instead_of_witness(request):
-        return forward(request, host)
+    leave_witness(request)
     async with request.services.storage.idempotent(body.name), request.services.storage.shared.creating(record) as made:
         id = await request.transact(lambda tx: pools_db.begin(tx, made, node.member))
         await request.services.storage.await_created(id)
@@ -125,8 +123,7 @@ async def delete_pool(request: ApiRequest) -> Response:
         await request.services.storage.shared.remove(record)
 
     await request.view()
-    if host := _host_instead_of_witness(request):
-        return forward(request, host)
+    leave_witness(request)
     await request.services.storage.check_no_orphans(name)
     await request.node.operations.run_synchronous(delete)
     return empty()
@@ -146,13 +143,6 @@ async def show_resources(request: ApiRequest) -> Response:
         return forward(request, target)
     usage = await request.services.storage.driver(request.arguments["name"]).resources()
     return sync(Resources(Space(usage.total, usage.used), Inodes(usage.inodes_used, usage.inodes_total)))
-
-
-def _host_instead_of_witness(request: ApiRequest) -> int | None:
-    """Return the ID of a reachable member with storage tools if this one is a witness, or else None."""
-    view = request.node.store.view()
-    hosts = (number for number in request.node.members.reachable() if not is_witness(view, number))
-    return min(hosts, default=None) if is_witness(view, request.node.member) else None
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:

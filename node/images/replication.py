@@ -38,6 +38,7 @@ class Shortfall:
         self._view = view
         online = [member for member in node.members.online() if not is_witness(view, member.number)]
         self._online = {member.number for member in online}
+        self._suppliers = {member.number for member in node.members.online()}
         self._able = {member.number for member in online if member.supported_schema_version >= _SCHEMA_VERSION}
         copies = node.settings.number(IMAGE_COPIES)
         self._copies = len(online) if copies < 0 else copies
@@ -48,7 +49,8 @@ class Shortfall:
         A failure domain with fewer copies comes first, and an evacuated member last. The hash spreads the images.
         """
         view, chosen = self._view, list[int]()
-        holders = self._online.intersection(db.member_ids(view, fingerprint))
+        suppliers = self._suppliers.intersection(db.member_ids(view, fingerprint))
+        holders = self._online & suppliers  # A copy on a witness does not count.
 
         def rank(number: int) -> tuple[bool, int, bytes]:
             settings = settings_of(view, number)
@@ -56,7 +58,9 @@ class Shortfall:
             tiebreaker = hashlib.sha256(f"{fingerprint} {number}".encode()).digest()
             return settings.evacuated, domains.count(settings.failure_domain), tiebreaker
 
-        while 0 < len(holders) < self._copies and self._able - holders and not db.is_deleted(view, fingerprint):
+        while (
+            suppliers and len(holders) < self._copies and self._able - holders and not db.is_deleted(view, fingerprint)
+        ):
             chosen.append(min(self._able - holders, key=rank))
             holders.add(chosen[-1])
         return chosen

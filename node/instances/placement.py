@@ -183,9 +183,14 @@ def check_target(view: View, project: str, number: int) -> int:
     """
     member_db.check_not_witness(view, number)
     member_db.check_not_evacuated(view, number)
+    check_project(view, project, number)
+    return number
+
+
+def check_project(view: View, project: str, number: int) -> None:
+    """Raise Forbidden if the member with ID `number` is outside a project's cluster groups."""
     if reason := _outside_project(view, project, number):
         raise Forbidden(f"Project isn't allowed to use this cluster member: {member_db.name_of(view, number)} {reason}")
-    return number
 
 
 def accepts(view: View, project: str, number: int) -> bool:

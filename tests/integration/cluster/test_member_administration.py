@@ -170,6 +170,8 @@ def test_groups_and_scheduler_decide_the_placement(api: Daemon) -> None:
             place(api, "f", f"project=own&target={target}")
     with pytest.raises(ApiError, match="isn't allowed to use this cluster member"):
         api.post("/1.0/instances/e?project=own&target=m2", {"migration": True})
+    with pytest.raises(ApiError, match="isn't allowed to use this cluster member"):
+        api.post("/1.0/instances/a", {"migration": True, "project": "own"})
     assert "Only empty cluster groups" in refusal(api, "cluster", "group", "delete", "ssd")
     api.patch("/1.0/cluster/groups/ssd", {"members": []})
     assert "restricted.cluster.groups of own" in refusal(api, "cluster", "group", "delete", "ssd")
@@ -202,12 +204,17 @@ def test_move_does_not_leave_a_volume_behind(api: Daemon) -> None:
     api.delete(f"{volumes}/custom/data")
 
 
-def test_witness_has_no_workloads_pools_or_networks(servers: Cluster, api: Daemon) -> None:
+def test_witness_has_no_workloads_pools_or_networks(servers: Cluster, api: Daemon, image: bytes) -> None:
     witness = servers[4]
     assert witness.get("/1.0")["environment"]["driver"] == ""
     assert not any((witness.directory / "storage-pools").iterdir())
     assert not any((witness.directory / "networks").iterdir())
     assert place(witness, "a") == "m1"
+    fingerprint = witness.call("POST", "/1.0/images", image, {"Content-Type": "application/octet-stream"})["metadata"][
+        "fingerprint"
+    ]
+    assert not list(witness.directory.glob(f"images/{fingerprint}*"))
+    assert list(servers[1].directory.glob(f"images/{fingerprint}*"))
     for command in (
         "init --empty b --target m4",
         "move a --target m4",
