@@ -386,6 +386,10 @@ class Moves:
                 raise NodeError(f"The move of container '{instance.name}' was aborted")
             undo.add("finalize the move", self._finalize_in_background, id)
             await self._fetch_pass(instance, request)
+            # Also after a pre-copy pass, so that little is left to flush while the container is down.
+            await self._root_volumes.sync_to_disk(
+                instance.container.pool, self._new_volume_name(id, request), self._root_volumes.snapshot_names(id)
+            )
             if request.ahead:
                 self._finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
@@ -421,11 +425,8 @@ class Moves:
         self._first_pass_received[id] = request.operation
 
     async def _commit_and_resume(self, instance: Expanded, request: HandoverRequest) -> None:
-        """Commit the move of a container whose data has arrived, and resume its processes if the move is live."""
+        """Commit the move of a container whose data is on disk, and resume its processes if the move is live."""
         id, runner = instance.id, self._containers.runner
-        await self._root_volumes.sync_to_disk(
-            instance.container.pool, self._new_volume_name(id, request), self._root_volumes.snapshot_names(id)
-        )
         if request.live:
             await runner.start(id, event="", stateful=True, held=True)
         with trio.CancelScope(shield=True):

@@ -211,3 +211,15 @@ def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
 def test_conflicting_options_are_rejected(tmp_path: Path, options: str, error: str) -> None:
     result = CliRunner().invoke(init, [f"--dir={tmp_path}", *options.split()])
     assert result.exit_code == 2 and error in result.output
+
+
+def test_questions_offer_a_fan_for_a_new_cluster(directory: Path) -> None:
+    created = Cluster(directory / "f", 1, PREFIX + "f", "10.97.0")
+    try:
+        server = created.start()[1]
+        cluster, fan = ("yes", server.address, "no", "first", "no"), ("", "", "10.0.0.0/8", "")
+        assert "Only /16 or /24 underlays" in _answer(server, *cluster, "no", "no", *fan, "yes", "no")
+        assert server.get("/1.0/networks/lxdfan0")["config"]["fan.underlay_subnet"] == "10.97.0.0/24"
+        assert server.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "lxdfan0"
+    finally:
+        created.stop()

@@ -1,5 +1,6 @@
 """Evacuating a member and restoring it."""
 
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
@@ -7,6 +8,7 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.images import start_operation
+from tests.harness.monitor import Monitor
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 from tests.harness.workloads.criu_counter import Counter, requires_criu
@@ -69,7 +71,11 @@ def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None
     members.run("moved", "echo kept >/root/file")
     before = members.states()
 
-    members.api.lxc("cluster", "evacuate", "m1", "--force")
+    with Monitor(
+        cluster[3], "lifecycle", lambda: cluster[3].post("/1.0/profiles", {"name": uuid.uuid4().hex})
+    ) as monitor:
+        members.api.lxc("cluster", "evacuate", "m1", "--force")
+        within(scaled_timeout(10), "the event arrives", lambda: "cluster-member-evacuated" in str(monitor.events()))
     evacuated = {"moved": (False, "Running"), "bound": (True, "Stopped"), "idle": (False, "Stopped")}
     assert (members.status(), members.states()) == ("Evacuated", evacuated)
     assert members.api.get(f"{INSTANCES}/moved")["config"][ORIGIN] == "m1"
@@ -148,3 +154,21 @@ def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
     members.api.call("POST", f"{INSTANCES}/c?target=m3", body, timeout=scaled_timeout(120))
     counter.wait_until_past(counter.count())
     assert members.run("c", "cat /root/all").split().count("1") == 1, "the counter was restarted"
+
+
+@pytest.mark.slow
+def test_running_container_on_btrfs_keeps_sharing_data_with_snapshots(cluster: Cluster, members: Members) -> None:
+    for member in cluster.members:
+        members.api.lxc("storage", "create", "cow", "btrfs", "size=1GiB", "--target", member.name)
+    members.api.lxc("storage", "create", "cow", "btrfs")
+    members.create("c", config=MIGRATE, devices={"root": {"type": "disk", "path": "/", "pool": "cow"}})
+    members.run("c", "head -c 20000000 /dev/urandom >/root/large")
+    for _ in range(3):
+        members.api.post(f"{INSTANCES}/c/snapshots", {})
+    digest = members.run("c", "md5sum /root/large")
+    for action in ("evacuate", "restore"):
+        members.change(action)
+        assert members.states() == {"c": (action == "restore", "Running")}
+        assert members.run("c", "md5sum /root/large") == digest
+        location = members.api.get(f"{INSTANCES}/c")["location"]
+        assert members.api.get(f"/1.0/storage-pools/cow/resources?target={location}")["space"]["used"] < 60_000_000
