@@ -208,6 +208,8 @@ class Moves:
                 point_of_no_return()
                 await stop(live)
                 await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
+                self._finalize_in_background(id)  # The container stays down until this call returns.
+                return
         except (DriverError, NodeError):
             await self._roll_back_until_committed(id)
             raise
