@@ -475,6 +475,8 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
     if target not in request.node.members.reachable():
         raise Invalid("Target node is offline: start that cluster member, or choose another target")
     _check_movable(view, container, container.project, name, live)
+    if backups := ", ".join(backup.name for _id, backup in backup_db.list_backups(view, container.id)):
+        raise Invalid(f"Instance has backups, which a move would delete: download and delete them first ({backups})")
     send = request.services.containers.moves.send
     return start_operation(
         request,

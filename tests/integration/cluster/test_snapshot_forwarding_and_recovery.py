@@ -79,6 +79,7 @@ def test_backups_through_any_member(cluster: Cluster, name: str) -> None:
     first.lxc("snapshot", name, "before")
     third.post(f"/1.0/containers/{name}/backups", {"name": "b"})
     assert first.get(f"/1.0/containers/{name}/backups") == [f"/1.0/containers/{name}/backups/b"]
+    assert b"Instance has backups" in first.lxc("move", name, "--target", "m1", check=False).stderr
     content = third.request("GET", f"/1.0/containers/{name}/backups/b/export")[2]
     assert content == first.request("GET", f"/1.0/containers/{name}/backups/b/export")[2]
     assert [len(list((member.directory / "backups").glob("*"))) for member in cluster.members] == [0, 1, 0]
