@@ -1,0 +1,110 @@
+/** Requests to the REST API. */
+
+import type { Operation } from "./types";
+
+const SESSION = "lxd-node.session";
+
+/** An error response. `status` is 0 if the server could not be reached. */
+export class ApiError extends Error {
+  constructor(
+    message: string,
+    readonly status: number,
+  ) {
+    super(message);
+  }
+}
+
+/**
+ * The secret of this browser's login. It is not a cookie, because browsers send those to every port of a host, and so to
+ * any container that has a proxy device there.
+ */
+export const session = {
+  get: () => localStorage.getItem(SESSION),
+  set: (secret: string) => localStorage.setItem(SESSION, secret),
+  clear: () => localStorage.removeItem(SESSION),
+};
+
+/** Build a URL path in which every interpolated value is exactly one path segment. */
+export function path(parts: TemplateStringsArray, ...values: string[]): string {
+  return parts.reduce((result, part, index) => {
+    const value = values[index - 1];
+    // Browsers resolve these, even when they are percent-encoded.
+    if (value === "" || value === "." || value === "..") throw new ApiError(`"${value}" is not a valid name`, 400);
+    return result + encodeURIComponent(value) + part;
+  });
+}
+
+/** Add the non-empty parameters to a URL that may already have some. */
+export function query(url: string, parameters: Record<string, string | number | undefined>): string {
+  const given = Object.entries(parameters).filter(([, value]) => value !== undefined && value !== "");
+  const text = new URLSearchParams(given.map(([name, value]) => [name, String(value)])).toString();
+  return text ? `${url}${url.includes("?") ? "&" : "?"}${text}` : url;
+}
+
+interface Options {
+  body?: unknown;
+  etag?: string;
+  signal?: AbortSignal;
+}
+
+/** Send a request, and return the response if it is successful. A body that is not a Blob is sent as JSON. */
+export async function send(method: string, url: string, { body, etag, signal }: Options = {}): Promise<Response> {
+  const headers = new Headers();
+  const secret = session.get();
+  if (secret) headers.set("Authorization", `Bearer ${secret}`);
+  if (etag) headers.set("If-Match", etag);
+  if (body !== undefined)
+    headers.set("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
+  let response: Response;
+  try {
+    const data = body === undefined || body instanceof Blob ? body : JSON.stringify(body);
+    response = await fetch(url, { method, headers, body: data, signal, cache: "no-store" });
+  } catch (error) {
+    if (signal?.aborted) throw error;
+    throw new ApiError("The server cannot be reached", 0);
+  }
+  if (response.ok) return response;
+  const envelope = await response.json().catch(() => ({}));
+  throw new ApiError(envelope.error || `HTTP status ${response.status}`, response.status);
+}
+
+export interface Fetched<T> {
+  data: T;
+  etag: string;
+}
+
+export async function get<T>(url: string, signal?: AbortSignal): Promise<Fetched<T>> {
+  const response = await send("GET", url, { signal });
+  return { data: (await response.json()).metadata, etag: response.headers.get("ETag") ?? "" };
+}
+
+/** Send a request and return its metadata, which may be an operation that is still running. */
+export async function start<T = Operation>(method: string, url: string, body?: unknown): Promise<T> {
+  return (await (await send(method, url, { body })).json()).metadata;
+}
+
+/** Send a request, wait for its operation if it has one, and return the metadata of either. */
+export async function call<T = Operation>(method: string, url: string, body?: unknown, etag?: string): Promise<T> {
+  const envelope = await (await send(method, url, { body, etag })).json();
+  if (envelope.type !== "async") return envelope.metadata;
+  const project = new URL(url, location.origin).searchParams.get("project") ?? undefined;
+  const { data } = await get<Operation>(query(path`/1.0/operations/${envelope.metadata.id}/wait`, { project }));
+  if (data.status_code !== 200) throw new ApiError(data.err || data.status, data.status_code);
+  return data as T;
+}
+
+/** Save a response as a file. A link would not carry the login. */
+export async function download(url: string, name: string): Promise<void> {
+  const blob = await (await send("GET", url)).blob();
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([blob], { type: "application/octet-stream" }));
+  link.download = name;
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+}
+
+/** Open a websocket. Browsers allow no headers there, so the login is offered as a subprotocol. */
+export function socket(url: string): WebSocket {
+  const secret = session.get();
+  return new WebSocket(`wss://${location.host}${url}`, secret ? ["lxd-node", `bearer.${secret}`] : []);
+}

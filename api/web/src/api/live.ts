@@ -1,0 +1,148 @@
+/** Cached API reads, and the event stream that keeps them current. Nothing here polls. */
+
+import { QueryClient, useQuery } from "@tanstack/react-query";
+import { useEffect, useSyncExternalStore } from "react";
+import { ApiError, get, query, socket } from "./client";
+import type { Health, Operation } from "./types";
+
+export const cache = new QueryClient({
+  defaultOptions: {
+    queries: { retry: false, refetchOnWindowFocus: false, refetchOnReconnect: false, networkMode: "always" },
+  },
+});
+
+/** Read a URL, and read it again whenever an event concerns it. With `every`, also after that many seconds. */
+export function useApi<T>(url: string | null, every?: number) {
+  const result = useQuery({
+    queryKey: [url],
+    queryFn: ({ signal }) => get<T>(url!, signal),
+    enabled: url !== null,
+    refetchInterval: every && every * 1000,
+  });
+  return { data: result.data?.data, etag: result.data?.etag, error: result.error, reload: result.refetch };
+}
+
+export interface Loaded<T> {
+  data: T | undefined;
+  error: Error | null;
+  reload: () => Promise<unknown>;
+}
+
+/** The URL prefixes to read again after a lifecycle event, by the start of its action. */
+const AFFECTED: Record<string, string[]> = {
+  "instance-": ["/1.0/instances", "/1.0/profiles", "/1.0/projects", "/1.0/cluster/failover"],
+  "image-": ["/1.0/images"],
+  "profile-": ["/1.0/profiles", "/1.0/instances"],
+  "project-": ["/1.0/projects"],
+  "network-": ["/1.0/networks"],
+  "storage-": ["/1.0/storage-pools", "/1.0/storage-volumes"],
+  "certificate-": ["/1.0/certificates"],
+  "cluster-": ["/1.0/cluster", "/1.0/instances"],
+  "config-": ["/1.0?"],
+  "login-": ["/1.0/logins"],
+  "warning-": ["/1.0/warnings"],
+};
+/** Events that change nothing. Some are caused by reading, which would otherwise never end. */
+const READS = /-(retrieved|exec|console)$/;
+const BATCH_MS = 250;
+const pending = new Set<string>();
+
+/** Read the URLs with these prefixes again. A burst of calls leads to one request for each. */
+export function refresh(...prefixes: string[]): void {
+  if (!pending.size) {
+    setTimeout(() => {
+      const due = [...pending];
+      pending.clear();
+      void cache.invalidateQueries({
+        predicate: (entry) => due.some((prefix) => `${entry.queryKey[0]}?`.startsWith(prefix)),
+      });
+    }, BATCH_MS);
+  }
+  prefixes.forEach((prefix) => pending.add(prefix));
+}
+
+interface Live {
+  isConnected: boolean;
+  health?: Health;
+  /** The operations seen in events, by ID, in the order in which they began. */
+  operations: ReadonlyMap<string, Operation>;
+}
+
+const MAX_OPERATIONS = 200;
+let live: Live = { isConnected: true, operations: new Map() };
+const listeners = new Set<() => void>();
+
+function update(change: Partial<Live>): void {
+  live = { ...live, ...change };
+  listeners.forEach((listener) => listener());
+}
+
+function subscribe(listener: () => void): () => void {
+  listeners.add(listener);
+  return () => listeners.delete(listener);
+}
+
+export function useLive<T>(select: (live: Live) => T): T {
+  return useSyncExternalStore(subscribe, () => select(live));
+}
+
+type Event =
+  | { type: "lifecycle"; metadata: { action: string } }
+  | { type: "operation"; metadata: Operation }
+  | { type: "health"; metadata: Health };
+
+function handle(event: Event): void {
+  if (event.type === "operation") {
+    update({
+      operations: new Map([...new Map(live.operations).set(event.metadata.id, event.metadata)].slice(-MAX_OPERATIONS)),
+    });
+  } else if (event.type === "health") {
+    if (live.health && JSON.stringify(live.health) !== JSON.stringify(event.metadata)) refresh("/");
+    update({ health: event.metadata });
+  } else if (!READS.test(event.metadata.action)) {
+    const affected = Object.entries(AFFECTED).filter(([start]) => event.metadata.action.startsWith(start));
+    refresh("/1.0/history", ...affected.flatMap(([, prefixes]) => prefixes));
+  }
+}
+
+/** Follow the event stream while the component is mounted, and reconnect whenever it ends. */
+export function useEventStream(): void {
+  useEffect(() => {
+    let stream: WebSocket;
+    let timer: number;
+    let failures = 0;
+    const connect = () => {
+      stream = socket(query("/1.0/events", { type: "lifecycle,operation,health", "all-projects": "true" }));
+      stream.onopen = () => {
+        // Anything may have happened in between. At first, that applies only to what has been read already.
+        if (failures) refresh("/");
+        else void cache.invalidateQueries({ predicate: (entry) => entry.state.status === "success" });
+        failures = 0;
+        update({
+          isConnected: true,
+          operations: new Map([...live.operations].filter(([, one]) => one.status_code >= 200)),
+        });
+      };
+      stream.onmessage = (message) => handle(JSON.parse(message.data));
+      stream.onclose = () => {
+        update({ isConnected: false });
+        refresh("/1.0?"); // The login may have ended.
+        timer = setTimeout(connect, Math.min(500 * 2 ** failures++, 5000));
+      };
+    };
+    connect();
+    return () => {
+      clearTimeout(timer);
+      stream.onclose = null;
+      stream.close();
+    };
+  }, []);
+}
+
+export function messageOf(error: unknown): string {
+  return error instanceof Error ? error.message : String(error);
+}
+
+export function hasStatus(error: unknown, status: number): boolean {
+  return error instanceof ApiError && error.status === status;
+}

@@ -1,0 +1,193 @@
+/** The parts of the REST API's objects that the UI uses. doc/reference/rest-api.md describes them. */
+
+export type Config = Record<string, string>;
+export type Devices = Record<string, Config>;
+
+/** What the editor can change. An object has only some of these fields, and keeps its others. */
+export interface Editable {
+  description?: string;
+  config?: Config;
+  devices?: Devices;
+  [field: string]: unknown;
+}
+
+export interface Server {
+  auth: "trusted" | "untrusted";
+  config?: Config;
+  environment?: { server_name: string; server_clustered: boolean; storage_supported_drivers?: { Name: string }[] };
+}
+
+export interface Login {
+  id: string;
+  author: string;
+  created_at: string;
+  expires_at: string;
+}
+
+export interface Identity {
+  author: string;
+  admin: boolean;
+}
+
+export interface Instance {
+  ephemeral: boolean;
+  name: string;
+  project: string;
+  description: string;
+  status: string;
+  location: string;
+  architecture: string;
+  created_at: string;
+  profiles: string[];
+  config: Config;
+  devices: Devices;
+  expanded_config: Config;
+  expanded_devices: Devices;
+}
+
+export interface FailoverStatus {
+  name: string;
+  project: string;
+  location: string;
+  status: string;
+  message: string;
+  standby: string;
+  replica_age: number | null;
+}
+
+export interface InstanceState {
+  status: string;
+  processes: number;
+  cpu: { usage: number };
+  memory: { usage: number };
+  disk: Record<string, { usage: number }>;
+  network: Record<
+    string,
+    {
+      addresses: { address: string; scope: string }[];
+      counters: { bytes_received: number; bytes_sent: number };
+    }
+  > | null;
+  failover?: FailoverStatus;
+}
+
+export interface Snapshot {
+  name: string;
+  created_at: string;
+  expires_at: string;
+  stateful?: boolean;
+}
+
+export interface Member {
+  server_name: string;
+  url: string;
+  status: string;
+  message: string;
+  role: string;
+  roles: string[];
+  groups: string[];
+  failure_domain: string;
+  version: string;
+}
+
+export interface MemberState {
+  sysinfo: { load_averages: number[]; total_ram: number; available_ram: number; logical_cpus: number };
+  storage_pools: Record<string, { space: { used: number; total: number } }>;
+}
+
+export interface Health {
+  leader: string;
+  has_quorum: boolean;
+  may_fail: number;
+  /** The voters whose absence has cost the quorum. */
+  missing: string[];
+  offline: string[];
+}
+
+export interface Warning {
+  uuid: string;
+  type: string;
+  status: string;
+  severity: string;
+  location: string;
+  last_message: string;
+}
+
+export interface Operation {
+  id: string;
+  class: string;
+  description: string;
+  status: string;
+  status_code: number;
+  created_at: string;
+  may_cancel: boolean;
+  err: string;
+  location: string;
+  resources: Record<string, string[]> | null;
+  metadata: Record<string, unknown> | null;
+}
+
+export interface Image {
+  fingerprint: string;
+  aliases: { name: string }[];
+  properties: Config;
+  architecture: string;
+  size: number;
+  public: boolean;
+  uploaded_at: string;
+}
+
+export interface Named {
+  name: string;
+  description: string;
+  used_by: string[] | null;
+  config: Config;
+}
+
+export interface Network extends Named {
+  type: string;
+  managed: boolean;
+  status: string;
+}
+
+export interface Pool extends Named {
+  driver: string;
+  status: string;
+}
+
+export interface Volume extends Named {
+  type: string;
+  pool: string;
+  location: string;
+}
+
+export interface Certificate {
+  name: string;
+  type: string;
+  fingerprint: string;
+  restricted: boolean;
+  projects: string[];
+}
+
+export interface HistoryEntry {
+  id: string;
+  index: number;
+  at: string;
+  author: string;
+  request: string;
+  revertible: boolean;
+  changes: { key: string; before: unknown; after: unknown }[];
+  events: { action: string; source: string }[];
+}
+
+export interface KeyHelp {
+  type?: string;
+  defaultdesc?: string;
+  shortdesc?: string;
+  longdesc?: string;
+  scope?: string;
+}
+
+export interface Metadata {
+  configs: Record<string, Record<string, { keys: Record<string, KeyHelp>[] }>>;
+}

@@ -1,0 +1,180 @@
+/** Edit any object of the API as a form or as YAML. A concurrent change is detected by its ETag. */
+
+import { type FormEvent, type ReactNode, useState } from "react";
+import { parse } from "yaml";
+import { type Fetched, call, get } from "../api/client";
+import { cache, hasStatus, messageOf, useApi } from "../api/live";
+import type { Editable } from "../api/types";
+import { Diff, toYaml } from "./Diff";
+import { notify, useRequest } from "./actions";
+import { Input, Load, Notice, TextArea } from "./basics";
+import { DevicesForm, KeysForm } from "./keys";
+
+interface Props {
+  url: string;
+  /** The fields that PUT replaces. */
+  fields: string[];
+  /** The entity of the configuration keys, as in GET /1.0/metadata/configuration. */
+  entity?: string;
+  /** The fields that the form shows. By default, all. */
+  only?: string[];
+  /** The form for the other fields. */
+  children?: (value: Editable, change: (fields: Editable) => void) => ReactNode;
+}
+
+function isMap(value: unknown): value is Record<string, unknown> {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+/** Apply the changes from `base` to `ours` to `theirs`. Where both have changed a value, ours wins. */
+function merge(base: unknown, ours: unknown, theirs: unknown): unknown {
+  if (toYaml(base) === toYaml(ours)) return theirs;
+  if (!isMap(ours) || !isMap(theirs)) return ours;
+  const keys = Object.keys({ ...theirs, ...ours });
+  const entries = keys.map((key) => [key, merge(isMap(base) ? base[key] : undefined, ours[key], theirs[key])]);
+  return Object.fromEntries(entries.filter(([, value]) => value !== undefined));
+}
+
+/** Parse YAML, in which the values of keys are strings even without quotes. */
+function fromYaml(text: string): Editable {
+  const typed = parse(text);
+  if (!isMap(typed)) throw new Error("The YAML must be a map of fields");
+  const plain = parse(text, { schema: "failsafe" });
+  const maps = ["config", "devices", "properties"].filter((field) => field in typed);
+  const result = { ...typed, ...Object.fromEntries(maps.map((field) => [field, plain[field] || {}])) };
+  const isConfig = (value: unknown) => isMap(value) && Object.values(value).every((item) => typeof item === "string");
+  const { config = {}, properties = {}, devices = {} } = result;
+  if (!isMap(devices) || ![config, properties, ...Object.values(devices)].every(isConfig)) {
+    throw new Error("The configuration and each device must be a map of keys to plain values");
+  }
+  return result;
+}
+
+export function Editor(props: Props) {
+  const loaded = useApi<Editable>(props.url);
+  const pick = (data: Editable) => Object.fromEntries(props.fields.map((field) => [field, data[field]]));
+  return (
+    <Load from={loaded}>
+      {(data) => <Form key={props.url} {...props} pick={pick} current={{ data: pick(data), etag: loaded.etag! }} />}
+    </Load>
+  );
+}
+
+function Form({
+  url,
+  fields,
+  entity,
+  only = fields,
+  children,
+  current,
+  pick,
+}: Props & { current: Fetched<Editable>; pick: (data: Editable) => Editable }) {
+  // Until the user changes something, the form follows the server.
+  const [draft, setDraft] = useState<{ base: Fetched<Editable>; value: Editable; yaml?: string }>();
+  const [isYaml, setIsYaml] = useState(false);
+  const [conflict, setConflict] = useState<{ before: Editable; after: Editable }>();
+  const [syntaxError, setSyntaxError] = useState("");
+  const request = useRequest();
+  const { base, value, yaml } = draft ?? { base: current, value: current.data };
+  const read = () => (yaml === undefined ? value : fromYaml(yaml));
+  const change = (changed: Editable) => setDraft({ base, value: { ...value, ...changed } });
+  const reset = () => {
+    setDraft(undefined);
+    setConflict(undefined);
+    setSyntaxError("");
+  };
+
+  const showForm = () => {
+    try {
+      if (draft) setDraft({ base, value: read() });
+      setIsYaml(false);
+      setSyntaxError("");
+    } catch (error) {
+      setSyntaxError(messageOf(error));
+    }
+  };
+
+  const save = async () => {
+    const ours = read();
+    try {
+      await call("PUT", url, ours, base.etag);
+    } catch (error) {
+      if (!hasStatus(error, 412)) throw error;
+      const fetched = await get<Editable>(url);
+      const theirs = { data: pick(fetched.data), etag: fetched.etag };
+      setDraft({ base: theirs, value: merge(base.data, ours, theirs.data) as Editable });
+      setConflict({ before: base.data, after: theirs.data });
+      return;
+    }
+    cache.setQueryData([url], await get(url));
+    reset();
+    notify("good", "Saved");
+  };
+
+  const onSubmit = (event: FormEvent) => {
+    event.preventDefault();
+    void request.run(save);
+  };
+
+  return (
+    <form className="editor stack" onSubmit={onSubmit}>
+      <div className="segments" role="group" aria-label="Editor">
+        <button type="button" aria-pressed={!isYaml} onClick={showForm}>
+          Form
+        </button>
+        <button type="button" aria-pressed={isYaml} onClick={() => setIsYaml(true)}>
+          YAML
+        </button>
+      </div>
+      {isYaml ? (
+        <TextArea
+          label="YAML"
+          rows={22}
+          value={yaml ?? toYaml(value)}
+          onChange={(event) => setDraft({ base, value, yaml: event.target.value })}
+        />
+      ) : (
+        <>
+          {only.includes("description") && (
+            <Input
+              label="Description"
+              value={value.description ?? ""}
+              onChange={(event) => change({ description: event.target.value })}
+            />
+          )}
+          {children?.(value, change)}
+          {entity && only.includes("config") && (
+            <>
+              <h2>Configuration</h2>
+              <KeysForm entity={entity} config={value.config ?? {}} onChange={(config) => change({ config })} />
+            </>
+          )}
+          {only.includes("devices") && (
+            <>
+              <h2>Devices</h2>
+              <DevicesForm devices={value.devices ?? {}} onChange={(devices) => change({ devices })} />
+            </>
+          )}
+        </>
+      )}
+      {conflict && (
+        <Notice kind="warn">
+          <p>
+            <strong>Not saved: this was changed while you were editing.</strong> Your input is kept, together with the
+            change below. Check the result and save again.
+          </p>
+          <Diff {...conflict} />
+        </Notice>
+      )}
+      {(syntaxError || request.error) && <Notice kind="bad">{syntaxError || request.error}</Notice>}
+      <div className="row save">
+        <button className="primary" aria-busy={request.isBusy} disabled={!draft || request.isBusy}>
+          Save
+        </button>
+        <button type="button" disabled={!draft} onClick={reset}>
+          Discard changes
+        </button>
+      </div>
+    </form>
+  );
+}

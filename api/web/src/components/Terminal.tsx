@@ -1,0 +1,93 @@
+import { FitAddon } from "@xterm/addon-fit";
+import { Terminal as Xterm } from "@xterm/xterm";
+import "@xterm/xterm/css/xterm.css";
+import { useEffect, useRef, useState } from "react";
+import { path, query, send, socket, start } from "../api/client";
+import { messageOf } from "../api/live";
+import { useScope } from "../context";
+import { Notice } from "./basics";
+
+const SHELL = ["/bin/sh", "-c", "cd; if command -v bash > /dev/null; then exec bash -l; fi; exec sh -l"];
+
+/** A shell in an instance, or its console. */
+export default function Terminal({ name, kind }: { name: string; kind: "exec" | "console" }) {
+  const { project } = useScope();
+  const element = useRef<HTMLDivElement>(null);
+  const leave = useRef<HTMLParagraphElement>(null);
+  const [attempt, setAttempt] = useState(0);
+  const [ended, setEnded] = useState("");
+
+  useEffect(() => {
+    const terminal = new Xterm({
+      fontSize: 14,
+      fontFamily: "ui-monospace, Menlo, Consolas, monospace",
+      theme: { background: "#11151c" },
+    });
+    const fit = new FitAddon();
+    const sockets: WebSocket[] = [];
+    let isOver = false;
+    terminal.loadAddon(fit);
+    terminal.open(element.current!);
+    fit.fit();
+    terminal.attachCustomKeyEventHandler((event) => {
+      const isLeaving = event.key === "Escape" && event.shiftKey;
+      if (isLeaving) leave.current?.focus();
+      return !isLeaving;
+    });
+    const observer = new ResizeObserver(() => fit.fit());
+    observer.observe(element.current!);
+    setEnded("");
+
+    const connect = async () => {
+      const url = query(path`/1.0/instances/${name}/${kind}`, { project });
+      const size = { width: terminal.cols, height: terminal.rows };
+      const shell = {
+        command: SHELL,
+        environment: { TERM: "xterm-256color" },
+        interactive: true,
+        "wait-for-websocket": true,
+      };
+      if (kind === "console") terminal.write(new Uint8Array(await (await send("GET", url)).arrayBuffer()));
+      if (isOver) return;
+      const operation = await start("POST", url, kind === "exec" ? { ...shell, ...size } : size);
+      const secrets = operation.metadata!.fds as Record<string, string>;
+      const [data, control] = ["0", "control"].map((fd) =>
+        socket(query(path`/1.0/operations/${operation.id}/websocket`, { secret: secrets[fd], project })),
+      );
+      sockets.push(data, control);
+      data.binaryType = "arraybuffer";
+      data.onopen = () => (isOver ? sockets.forEach((one) => one.close()) : terminal.focus());
+      data.onmessage = (message) => typeof message.data !== "string" && terminal.write(new Uint8Array(message.data));
+      data.onclose = () => isOver || setEnded("The session has ended.");
+      terminal.onData((text) => data.readyState === WebSocket.OPEN && data.send(new TextEncoder().encode(text)));
+      terminal.onResize(({ cols, rows }) => {
+        const message = { command: "window-resize", args: { width: String(cols), height: String(rows) } };
+        if (control.readyState === WebSocket.OPEN) control.send(JSON.stringify(message));
+      });
+    };
+    connect().catch((error) => setEnded(messageOf(error)));
+
+    return () => {
+      isOver = true;
+      observer.disconnect();
+      sockets.forEach((one) => one.readyState === WebSocket.OPEN && one.close());
+      terminal.dispose();
+    };
+  }, [name, kind, project, attempt]);
+
+  return (
+    <div className="stack">
+      {ended && (
+        <Notice kind="info">
+          {ended} <button onClick={() => setAttempt(attempt + 1)}>Reconnect</button>
+        </Notice>
+      )}
+      <div className="terminal-frame">
+        <div ref={element} />
+      </div>
+      <p className="muted" ref={leave} tabIndex={-1}>
+        Shift+Escape moves the keyboard out of the terminal.
+      </p>
+    </div>
+  );
+}

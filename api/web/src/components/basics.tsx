@@ -1,0 +1,233 @@
+/** The building blocks of every page. */
+
+import { type ComponentProps, type ReactNode, useEffect, useId, useState } from "react";
+import { Link, NavLink } from "react-router-dom";
+import { type Loaded, hasStatus } from "../api/live";
+import { useScope } from "../context";
+
+interface PageProps {
+  title: string;
+  parent?: [label: string, url: string];
+  badge?: ReactNode;
+  actions?: ReactNode;
+  children: ReactNode;
+}
+
+export function Page({ title, parent, badge, actions, children }: PageProps) {
+  const { link } = useScope();
+  useEffect(() => {
+    document.title = `${title} · lxd-node`;
+  }, [title]);
+  return (
+    <>
+      <header className="page-header">
+        <div>
+          {parent && (
+            <Link className="parent" to={link(parent[1])}>
+              {parent[0]}
+            </Link>
+          )}
+          <div className="row">
+            <h1>{title}</h1>
+            {badge}
+          </div>
+        </div>
+        <div className="row">{actions}</div>
+      </header>
+      {children}
+    </>
+  );
+}
+
+export function Section({ title, actions, children }: { title: string; actions?: ReactNode; children: ReactNode }) {
+  return (
+    <section>
+      <div className="section-header">
+        <h2>{title}</h2>
+        <div className="row">{actions}</div>
+      </div>
+      {children}
+    </section>
+  );
+}
+
+export function Tabs({ base, tabs }: { base: string; tabs: [label: string, suffix: string][] }) {
+  const { link } = useScope();
+  return (
+    <nav className="tabs" aria-label="Sections">
+      {tabs.map(([label, suffix]) => (
+        <NavLink key={suffix} to={link(base + suffix)} end>
+          {label}
+        </NavLink>
+      ))}
+    </nav>
+  );
+}
+
+export function Empty({ title, children }: { title: string; children?: ReactNode }) {
+  return (
+    <div className="empty">
+      <strong>{title}</strong>
+      {children && <div>{children}</div>}
+    </div>
+  );
+}
+
+export function Notice({ kind, children }: { kind: "bad" | "warn" | "info"; children: ReactNode }) {
+  return (
+    <div className={`notice ${kind}`} role={kind === "info" ? "status" : "alert"}>
+      {children}
+    </div>
+  );
+}
+
+/** Show the result of a request, or that it is loading or has failed. Data that was loaded earlier stays visible. */
+export function Load<T>({ from, children }: { from: Loaded<T>; children: (data: T) => ReactNode }) {
+  if (from.data !== undefined && !hasStatus(from.error, 404)) return children(from.data);
+  if (!from.error) {
+    return (
+      <div className="skeleton" role="status" aria-label="Loading">
+        <div />
+        <div />
+        <div />
+      </div>
+    );
+  }
+  return (
+    <div className="empty" role="alert">
+      <strong>{hasStatus(from.error, 404) ? "Not found" : "This could not be loaded"}</strong>
+      <div>{from.error.message}</div>
+      <button onClick={() => void from.reload()}>Try again</button>
+    </div>
+  );
+}
+
+const TONES: Record<string, string[]> = {
+  good: ["Running", "Ready", "Online", "Created", "Success", "Protected"],
+  warn: ["Frozen", "Evacuated", "Pending", "Blocked", "Degraded", "Failing over", "Cancelled", "moderate"],
+  bad: ["Error", "Errored", "Offline", "Failure", "Unprotected", "Unavailable", "high"],
+};
+
+export function Badge({ children }: { children: string }) {
+  const tone = Object.keys(TONES).find((name) => TONES[name].includes(children));
+  return <span className={`badge ${tone ?? ""}`}>{children}</span>;
+}
+
+export function Meter({ label, fraction, text }: { label: string; fraction: number; text: string }) {
+  return (
+    <div className="meter">
+      <span>{label}</span>
+      <span className="muted">{text}</span>
+      <progress className={fraction > 0.85 ? "bad" : ""} value={Math.min(fraction || 0, 1)} aria-label={label} />
+    </div>
+  );
+}
+
+export function Facts({ items }: { items: [label: string, value: ReactNode][] }) {
+  return (
+    <dl className="facts card">
+      {items
+        .filter(([, value]) => value)
+        .map(([label, value]) => (
+          <div key={label}>
+            <dt>{label}</dt>
+            <dd>{value}</dd>
+          </div>
+        ))}
+    </dl>
+  );
+}
+
+interface FieldProps {
+  label: string;
+  help?: string;
+}
+
+function Labelled({ label, help, children }: FieldProps & { children: (props: object) => ReactNode }) {
+  const id = useId();
+  return (
+    <div className="field">
+      <label htmlFor={id}>{label}</label>
+      {children({ id, "aria-describedby": help ? `${id}-help` : undefined })}
+      {help && <small id={`${id}-help`}>{help}</small>}
+    </div>
+  );
+}
+
+export function Input({ label, help, ...rest }: FieldProps & ComponentProps<"input">) {
+  return <Labelled {...{ label, help }}>{(props) => <input autoComplete="off" {...props} {...rest} />}</Labelled>;
+}
+
+export function TextArea({ label, help, ...rest }: FieldProps & ComponentProps<"textarea">) {
+  return <Labelled {...{ label, help }}>{(props) => <textarea spellCheck={false} {...props} {...rest} />}</Labelled>;
+}
+
+type Option = string | [value: string, label: string];
+
+export function Select({
+  label,
+  help,
+  options,
+  ...rest
+}: FieldProps & { options: Option[] } & ComponentProps<"select">) {
+  return (
+    <Labelled {...{ label, help }}>
+      {(props) => (
+        <select {...props} {...rest}>
+          {options
+            .map((option) => (typeof option === "string" ? [option, option] : option))
+            .map(([value, text]) => (
+              <option key={value} value={value}>
+                {text}
+              </option>
+            ))}
+        </select>
+      )}
+    </Labelled>
+  );
+}
+
+export function Check({ label, ...rest }: { label: string } & ComponentProps<"input">) {
+  return (
+    <label className="check">
+      <input type="checkbox" {...rest} /> {label}
+    </label>
+  );
+}
+
+/** Text that is to be copied elsewhere, such as a token. */
+export function Copyable({ label, text }: { label: string; text: string }) {
+  return (
+    <>
+      <TextArea label={label} value={text} rows={5} readOnly onFocus={(event) => event.target.select()} />
+      <button type="button" onClick={() => void navigator.clipboard.writeText(text)}>
+        Copy
+      </button>
+    </>
+  );
+}
+
+/** An input for a list of names, separated by commas. */
+export function ListInput({
+  value,
+  onChange,
+  ...rest
+}: FieldProps & { value: unknown; onChange: (names: string[]) => void }) {
+  const split = (text: string) =>
+    text
+      .split(",")
+      .map((name) => name.trim())
+      .filter(Boolean);
+  const [typed, setTyped] = useState("");
+  const joined = Array.isArray(value) ? value.join(", ") : "";
+  return (
+    <Input
+      {...rest}
+      value={split(typed).join(", ") === joined ? typed : joined}
+      onChange={(event) => {
+        setTyped(event.target.value);
+        onChange(split(event.target.value));
+      }}
+    />
+  );
+}

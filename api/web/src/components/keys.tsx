@@ -1,0 +1,170 @@
+/** Forms for configuration keys and devices, with the help texts of GET /1.0/metadata/configuration. */
+
+import { useId, useState } from "react";
+import { useApi } from "../api/live";
+import type { Config, Devices, KeyHelp, Metadata } from "../api/types";
+import { Input, Select, TextArea } from "./basics";
+
+function useMetadata(): Metadata["configs"] {
+  return useApi<Metadata>("/1.0/metadata/configuration").data?.configs ?? {};
+}
+
+/** Return the documented keys of an entity, such as "instance" or "device-disk". Names may have a wildcard. */
+export function useKeys(entity: string): Record<string, KeyHelp> {
+  return Object.assign({}, ...Object.values(useMetadata()[entity] ?? {}).flatMap((group) => group.keys));
+}
+
+function describe(keys: Record<string, KeyHelp>, name: string): KeyHelp {
+  const matches = ([start, end]: string[]) => end !== undefined && name.startsWith(start) && name.endsWith(end);
+  const pattern = Object.hasOwn(keys, name) ? name : Object.keys(keys).find((one) => matches(one.split("*")));
+  return pattern ? keys[pattern] : {};
+}
+
+export function helpText(help: KeyHelp = {}): string {
+  const parts = [help.shortdesc, help.defaultdesc && `Default: ${help.defaultdesc}`];
+  return parts.filter(Boolean).join(". ").replaceAll("`", "");
+}
+
+function Value({
+  name,
+  value,
+  help,
+  onChange,
+}: {
+  name: string;
+  value: string;
+  help: KeyHelp;
+  onChange: (value: string) => void;
+}) {
+  const props = {
+    label: name,
+    help: helpText(help),
+    value,
+    onChange: (event: { target: { value: string } }) => onChange(event.target.value),
+  };
+  const listed = help.longdesc?.startsWith("Possible values")
+    ? [...help.longdesc.matchAll(/`([^`]*)`/g)].map((match) => match[1])
+    : [];
+  const choices = help.type === "bool" ? ["true", "false"] : listed;
+  if (choices.length)
+    return <Select {...props} options={[["", "(not set)"], ...new Set([...choices, value].filter(Boolean))]} />;
+  return value.includes("\n") || /^(raw\.|cloud-init\.)|-data$/.test(name) ? (
+    <TextArea {...props} rows={6} />
+  ) : (
+    <Input {...props} />
+  );
+}
+
+function without<T>(object: Record<string, T>, name: string): Record<string, T> {
+  return Object.fromEntries(Object.entries(object).filter(([key]) => key !== name));
+}
+
+/** Keys that the server or the image maintains. The YAML view shows them. */
+const INTERNAL = /^(volatile|image)\./;
+
+interface KeysProps {
+  entity: string;
+  config: Config;
+  onChange: (config: Config) => void;
+  /** Keys that are not shown, and cannot be added. */
+  fixed?: string[];
+}
+
+export function KeysForm({ entity, config, onChange, fixed = [] }: KeysProps) {
+  const keys = useKeys(entity);
+  const [name, setName] = useState("");
+  const list = useId();
+  const isShown = (key: string) => !INTERNAL.test(key) && !fixed.includes(key);
+  const add = () => {
+    if (name.trim()) onChange({ ...config, [name.trim()]: config[name.trim()] ?? "" });
+    setName("");
+  };
+  return (
+    <div className="stack">
+      {Object.keys(config)
+        .filter(isShown)
+        .map((key) => (
+          <div key={key} className="key">
+            <Value
+              name={key}
+              value={config[key]}
+              help={describe(keys, key)}
+              onChange={(value) => onChange({ ...config, [key]: value })}
+            />
+            <button type="button" aria-label={`Remove ${key}`} onClick={() => onChange(without(config, key))}>
+              Remove
+            </button>
+          </div>
+        ))}
+      <div className="key">
+        <Input
+          label="Add a key"
+          help={helpText(describe(keys, name))}
+          list={list}
+          value={name}
+          onChange={(event) => setName(event.target.value)}
+          onKeyDown={(event) => {
+            if (event.key !== "Enter") return;
+            event.preventDefault();
+            add();
+          }}
+        />
+        <button type="button" disabled={!name.trim()} onClick={add}>
+          Add key
+        </button>
+        <datalist id={list}>
+          {Object.entries(keys)
+            .filter(([key]) => isShown(key) && !(key in config))
+            .map(([key, help]) => (
+              <option key={key} value={key.replace(/\*$/, "")} label={helpText(help)} />
+            ))}
+        </datalist>
+      </div>
+    </div>
+  );
+}
+
+const FIRST_KEYS: Record<string, string[]> = {
+  disk: ["path", "source"],
+  nic: ["network"],
+  proxy: ["listen", "connect"],
+  "unix-char": ["path"],
+  "unix-block": ["path"],
+};
+
+export function DevicesForm({ devices, onChange }: { devices: Devices; onChange: (devices: Devices) => void }) {
+  const types = Object.keys(useMetadata()).flatMap((entity) => entity.match(/^device-(.*)/)?.[1] ?? []);
+  const [name, setName] = useState("");
+  const [type, setType] = useState("disk");
+  const add = () => {
+    onChange({ ...devices, [name]: { type, ...Object.fromEntries((FIRST_KEYS[type] ?? []).map((key) => [key, ""])) } });
+    setName("");
+  };
+  return (
+    <div className="stack">
+      {Object.entries(devices).map(([key, device]) => (
+        <fieldset key={key} className="card">
+          <legend>
+            {key} <span className="muted">{device.type}</span>
+          </legend>
+          <KeysForm
+            entity={`device-${device.type}`}
+            fixed={["type"]}
+            config={device}
+            onChange={(next) => onChange({ ...devices, [key]: next })}
+          />
+          <button type="button" className="danger" onClick={() => onChange(without(devices, key))}>
+            Remove device {key}
+          </button>
+        </fieldset>
+      ))}
+      <div className="key">
+        <Input label="Add a device" placeholder="Name" value={name} onChange={(event) => setName(event.target.value)} />
+        <Select label="Type" options={types} value={type} onChange={(event) => setType(event.target.value)} />
+        <button type="button" disabled={!name || name in devices} onClick={add}>
+          Add device
+        </button>
+      </div>
+    </div>
+  );
+}

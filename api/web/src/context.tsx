@@ -1,0 +1,47 @@
+/** What every page needs to know: the user, the server and the selected project. */
+
+import { createContext, useContext } from "react";
+import { useSearchParams } from "react-router-dom";
+import { query } from "./api/client";
+import { useApi } from "./api/live";
+import type { Member } from "./api/types";
+
+export interface Scope {
+  isAdmin: boolean;
+  isClustered: boolean;
+  project: string;
+}
+
+export const ScopeContext = createContext<Scope>({ isAdmin: false, isClustered: false, project: "default" });
+
+/** Return the scope, and functions that add the project to a URL of the API and to a link. */
+export function useScope() {
+  const scope = useContext(ScopeContext);
+  return {
+    ...scope,
+    api: (url: string, more: Record<string, string | number | undefined> = {}) =>
+      query(url, { project: scope.project, ...more }),
+    link: (url: string) => query(url, { project: scope.project === "default" ? undefined : scope.project }),
+  };
+}
+
+/** A state that is kept in the page's URL, so that it can be linked to. */
+export function useParameter(name: string): [string, (value: string) => void] {
+  const [parameters, setParameters] = useSearchParams();
+  const set = (value: string) => {
+    const changed = new URLSearchParams(location.search);
+    if (value) changed.set(name, value);
+    else changed.delete(name);
+    setParameters(changed, { replace: true });
+  };
+  return [parameters.get(name) ?? "", set];
+}
+
+/** Return the names of the members that can take containers, or none if the user cannot choose. */
+export function useTargets(): string[] {
+  const { isClustered } = useScope();
+  const members = useApi<Member[]>(isClustered ? "/1.0/cluster/members?recursion=1" : null).data ?? [];
+  return members
+    .filter((one) => one.status === "Online" && !one.roles.includes("witness"))
+    .map((one) => one.server_name);
+}

@@ -1,0 +1,36 @@
+/** Text for sizes, times and counts. */
+
+export function bytes(count: number): string {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  const power = Math.min(Math.floor(Math.log2(Math.max(count, 1)) / 10), units.length - 1);
+  const value = count / 1024 ** power;
+  return `${value.toFixed(power && value < 100 ? 1 : 0)} ${units[power]}`;
+}
+
+const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
+/** Format a time of the API, in which the years 1 and 1970 mean "never". */
+export function time(text: string | null | undefined): string {
+  const date = new Date(text ?? 0);
+  return date.getFullYear() > 1970 ? DATE.format(date) : "";
+}
+
+export function duration(seconds: number): string {
+  if (seconds < 120) return `${Math.max(Math.round(seconds), 0)} s`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
+  return seconds < 172_800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`;
+}
+
+export function count(number: number, noun: string): string {
+  return `${number} ${noun}${number === 1 ? "" : "s"}`;
+}
+
+/** Shorten the fingerprint in an author such as `certificate:FINGERPRINT`. */
+export function author(text: string): string {
+  return text.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/, "$1");
+}
+
+/** Encode an object as the tokens of `lxc` are. */
+export function token(fields: object): string {
+  return btoa(String.fromCodePoint(...new TextEncoder().encode(JSON.stringify(fields))));
+}

@@ -1,0 +1,289 @@
+import { useEffect, useState } from "react";
+import { Link, useParams } from "react-router-dom";
+import { call, path, query, start } from "../api/client";
+import { useApi, useLive } from "../api/live";
+import type { FailoverStatus, Member, MemberState, Operation, Warning } from "../api/types";
+import { Editor } from "../components/Editor";
+import { Table } from "../components/Table";
+import { Action, DialogAction } from "../components/actions";
+import { Badge, Copyable, Empty, Input, ListInput, Load, Meter, Page, Section, Select } from "../components/basics";
+import { useScope } from "../context";
+import * as format from "../format";
+import { LatestProgress } from "./Operations";
+
+/** Seconds between readings of the load and of the replicas, whose changes cause no events. */
+const USAGE_SECONDS = 10;
+
+export function Cluster() {
+  const { isClustered } = useScope();
+  const health = useLive((live) => live.health);
+  const members = useApi<Member[]>("/1.0/cluster/members?recursion=1");
+  const online = members.data?.filter(
+    (member) => member.status !== "Offline" && !health?.offline.includes(member.server_name),
+  );
+  return (
+    <Page title={isClustered ? "Cluster" : "Server"} actions={isClustered && <AddMember />}>
+      {isClustered && (
+        <dl className="grid figures">
+          <Figure label="Members online" value={online && `${online.length} of ${members.data!.length}`} />
+          <Figure label="Leader" value={health && (health.leader || "None")} />
+          <Figure label="Quorum" value={health && (health.has_quorum ? "Yes" : "Lost")} />
+          <Figure label="Members that may still fail" value={health && String(health.may_fail)} />
+        </dl>
+      )}
+      <Section title={isClustered ? "Members" : "Usage"}>
+        <Load from={members}>
+          {(all) => (
+            <div className="grid">
+              {all.map((member) => (
+                <MemberCard key={member.server_name} member={member} isOnline={online!.includes(member)} />
+              ))}
+            </div>
+          )}
+        </Load>
+      </Section>
+      <Warnings />
+      {isClustered && <Failover />}
+    </Page>
+  );
+}
+
+function Figure({ label, value }: { label: string; value?: string }) {
+  return (
+    <div className="card">
+      <dt>{label}</dt>
+      <dd>{value ?? "…"}</dd>
+    </div>
+  );
+}
+
+function AddMember() {
+  const show = ({ metadata }: Operation) => {
+    const { serverName, fingerprint, addresses, secret, expiresAt } = metadata!;
+    const token = format.token({ server_name: serverName, fingerprint, addresses, secret, expires_at: expiresAt });
+    return <Copyable label="Run this on the new server. It works once." text={`lxd-node cluster join ${token}`} />;
+  };
+  return (
+    <DialogAction
+      label="Add member"
+      submit="Create token"
+      kind="primary"
+      title="Add a cluster member"
+      run={({ text }) => start("POST", "/1.0/cluster/members", { server_name: text("name") })}
+      result={show}
+    >
+      <Input label="Name of the new member" name="name" required />
+    </DialogAction>
+  );
+}
+
+function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean }) {
+  const { isClustered } = useScope();
+  const name = member.server_name;
+  const state = useApi<MemberState>(isOnline ? path`/1.0/cluster/members/${name}/state` : null, USAGE_SECONDS).data;
+  const roles = [member.role, ...member.roles.filter((role) => !role.startsWith("database"))];
+  return (
+    <article className="card stack member" aria-label={name}>
+      <div className="section-header">
+        <h3>{isClustered ? <Link to={path`/cluster/${name}`}>{name}</Link> : "This server"}</h3>
+        <Badge>{isOnline ? member.status : "Offline"}</Badge>
+      </div>
+      {isClustered && (
+        <div className="muted">
+          {[roles.join(", "), member.url.replace("https://", ""), member.version].join(" · ")}
+        </div>
+      )}
+      {isOnline && state ? (
+        <Usage state={state} />
+      ) : (
+        <p className="muted">{isOnline ? "Loading…" : "It does not respond."}</p>
+      )}
+      {isClustered && !member.roles.includes("witness") && <Maintenance member={member} isOnline={isOnline} />}
+    </article>
+  );
+}
+
+function Usage({ state: { sysinfo, storage_pools } }: { state: MemberState }) {
+  const [load] = sysinfo.load_averages;
+  const share = (used: number, total: number) => ({
+    fraction: used / total,
+    text: `${format.bytes(used)} of ${format.bytes(total)}`,
+  });
+  return (
+    <>
+      <Meter
+        label="CPU load"
+        fraction={load / sysinfo.logical_cpus}
+        text={`${load.toFixed(2)} on ${format.count(sysinfo.logical_cpus, "CPU")}`}
+      />
+      <Meter label="Memory" {...share(sysinfo.total_ram - sysinfo.available_ram, sysinfo.total_ram)} />
+      {Object.entries(storage_pools).map(([pool, { space }]) => (
+        <Meter key={pool} label={`Pool ${pool}`} {...share(space.used, space.total)} />
+      ))}
+    </>
+  );
+}
+
+function Maintenance({ member, isOnline }: { member: Member; isOnline: boolean }) {
+  const name = member.server_name;
+  const url = path`/1.0/cluster/members/${name}/state`;
+  return (
+    <div className="row">
+      <DialogAction
+        label="Evacuate"
+        name={`Evacuate ${name}`}
+        title={`Evacuate member ${name}?`}
+        done={`Evacuated ${name}`}
+        disabled={!isOnline}
+        run={({ text }) => call("POST", url, { action: "evacuate", mode: text("mode") })}
+      >
+        <p>
+          Its instances move to other members, or stop if they cannot move. It takes no new ones until it is restored.
+        </p>
+        <Select
+          label="Running instances"
+          name="mode"
+          options={[
+            ["", "As their cluster.evacuate says"],
+            ["live-migrate", "Move them with their processes"],
+            ["migrate", "Move and restart them"],
+            ["stop", "Stop them"],
+          ]}
+        />
+        <LatestProgress description="Evacuating cluster member" />
+      </DialogAction>
+      <DialogAction
+        label="Restore"
+        name={`Restore ${name}`}
+        title={`Restore member ${name}?`}
+        done={`Restored ${name}`}
+        disabled={member.status !== "Evacuated"}
+        run={() => call("POST", url, { action: "restore" })}
+      >
+        <p>Its instances move back and start again.</p>
+        <LatestProgress description="Restoring cluster member" />
+      </DialogAction>
+    </div>
+  );
+}
+
+function Warnings() {
+  return (
+    <Section title="Warnings">
+      <Load from={useApi<Warning[]>("/1.0/warnings?recursion=1")}>
+        {(warnings) => (
+          <Table
+            label="warnings"
+            rows={warnings.filter((warning) => warning.status !== "resolved")}
+            id={(row) => row.uuid}
+            empty={<Empty title="No warnings">All health checks pass.</Empty>}
+            columns={[
+              {
+                title: "Severity",
+                render: (row) => <Badge>{row.status === "new" ? row.severity : "acknowledged"}</Badge>,
+                minor: true,
+              },
+              { title: "Member", text: (row) => row.location },
+              {
+                title: "Problem and remedy",
+                render: (row) => (
+                  <>
+                    <strong>{row.type}</strong>
+                    <div className="muted">{row.last_message}</div>
+                  </>
+                ),
+              },
+            ]}
+            actions={(row) =>
+              row.status === "new" && (
+                <Action
+                  label="Acknowledge"
+                  run={() => call("PUT", path`/1.0/warnings/${row.uuid}`, { status: "acknowledged" })}
+                />
+              )
+            }
+          />
+        )}
+      </Load>
+    </Section>
+  );
+}
+
+/** The age of a replica, counted on from the server's figure because this browser's clock may be wrong. */
+export function ReplicaAge({ status, withStandby }: { status: FailoverStatus; withStandby?: boolean }) {
+  const [elapsed, setElapsed] = useState(0);
+  useEffect(() => {
+    const since = performance.now();
+    const timer = setInterval(() => setElapsed((performance.now() - since) / 1000), 1000);
+    setElapsed(0);
+    return () => clearInterval(timer);
+  }, [status]);
+  const age = status.replica_age === null ? "None yet" : `${format.duration(status.replica_age + elapsed)} old`;
+  return withStandby ? `${age}, on ${status.standby}` : age;
+}
+
+function Failover() {
+  return (
+    <Section title="Failover">
+      <Load from={useApi<FailoverStatus[]>("/1.0/cluster/failover", USAGE_SECONDS)}>
+        {(statuses) => (
+          <Table
+            label="protected instances"
+            rows={statuses}
+            id={(row) => `${row.project}/${row.name}`}
+            empty={
+              <Empty title="No instance is protected">
+                Set <code>cluster.healing_threshold</code> in the settings, and <code>cluster.failover</code> on an
+                instance.
+              </Empty>
+            }
+            columns={[
+              {
+                title: "Instance",
+                render: (row) => (
+                  <Link to={query(path`/instances/${row.name}`, { project: row.project })}>{row.name}</Link>
+                ),
+              },
+              {
+                title: "Status",
+                render: (row) => (
+                  <>
+                    <Badge>{row.status}</Badge> <span className="muted">{row.message}</span>
+                  </>
+                ),
+              },
+              { title: "Member", text: (row) => row.location, minor: true },
+              { title: "Standby", text: (row) => row.standby, minor: true },
+              { title: "Replica", render: (row) => row.standby && <ReplicaAge status={row} /> },
+            ]}
+          />
+        )}
+      </Load>
+    </Section>
+  );
+}
+
+export function MemberSettings() {
+  const name = useParams().name!;
+  return (
+    <Page title={name} parent={["Cluster", "/cluster"]}>
+      <Editor
+        url={path`/1.0/cluster/members/${name}`}
+        entity="cluster"
+        fields={["description", "config", "groups", "failure_domain", "roles"]}
+      >
+        {(value, change) => (
+          <>
+            <ListInput label="Groups" value={value.groups} onChange={(groups) => change({ groups })} />
+            <Input
+              label="Failure domain"
+              help="Voters, images and replicas are spread over the domains"
+              value={String(value.failure_domain ?? "")}
+              onChange={(event) => change({ failure_domain: event.target.value })}
+            />
+          </>
+        )}
+      </Editor>
+    </Page>
+  );
+}

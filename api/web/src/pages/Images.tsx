@@ -1,0 +1,186 @@
+import { useParams } from "react-router-dom";
+import { call, path } from "../api/client";
+import { useApi } from "../api/live";
+import type { Config, Image } from "../api/types";
+import { Delete, DialogAction, type Values } from "../components/actions";
+import { Check, Facts, Input, Section, Select } from "../components/basics";
+import { Table } from "../components/Table";
+import { useScope } from "../context";
+import * as format from "../format";
+import { LatestProgress } from "./Operations";
+import { DetailPage, ListPage } from "./resource";
+
+export function imageLabel(image: Image): string {
+  return image.aliases[0]?.name ?? image.properties.description ?? image.fingerprint.slice(0, 12);
+}
+
+export function RemoteImageFields() {
+  return (
+    <>
+      <div className="columns">
+        <Input
+          label="Image server"
+          name="server"
+          type="url"
+          required
+          defaultValue="https://images.linuxcontainers.org"
+        />
+        <Select label="Protocol" name="protocol" options={["simplestreams", "lxd"]} />
+      </div>
+      <Input
+        label="Image on that server"
+        name="remote"
+        required
+        placeholder="debian/12/cloud"
+        help="An alias or a fingerprint"
+      />
+    </>
+  );
+}
+
+/** Return the `source` of a request, given the values of `RemoteImageFields`. */
+export function remoteSource(text: (name: string) => string) {
+  return { type: "image", mode: "pull", server: text("server"), protocol: text("protocol"), alias: text("remote") };
+}
+
+export function Images() {
+  const { api } = useScope();
+  const add = async (body: unknown, { text }: Values) => {
+    const { metadata } = await call("POST", api("/1.0/images"), body);
+    if (text("alias"))
+      await call("POST", api("/1.0/images/aliases"), { name: text("alias"), target: metadata!.fingerprint });
+  };
+  const alias = <Input label="Alias" name="alias" help="A name by which to launch it" />;
+  return (
+    <ListPage<Image>
+      title="Images"
+      url="/1.0/images"
+      name={imageLabel}
+      to={(row) => path`/images/${row.fingerprint}`}
+      purpose="Instances are created from images. Download one from an image server, or upload a tarball."
+      columns={[
+        {
+          title: "Fingerprint",
+          text: (row) => row.fingerprint,
+          render: (row) => <code>{row.fingerprint.slice(0, 12)}</code>,
+          minor: true,
+        },
+        { title: "Description", text: (row) => row.properties.description ?? "", minor: true },
+        { title: "Architecture", text: (row) => row.architecture, minor: true },
+        { title: "Size", text: (row) => String(row.size), render: (row) => format.bytes(row.size) },
+      ]}
+      actions={
+        <>
+          <DialogAction
+            label="Upload"
+            title="Upload an image"
+            done="Imported the image"
+            run={(values) => add(values.form.get("file"), values)}
+          >
+            <Input
+              label="Tarball"
+              name="file"
+              type="file"
+              required
+              help="A unified image, with metadata.yaml and rootfs"
+            />
+            {alias}
+          </DialogAction>
+          <DialogAction
+            label="Download"
+            kind="primary"
+            title="Download an image"
+            done="Downloaded the image"
+            run={(values) => add({ source: remoteSource(values.text), auto_update: values.flag("update") }, values)}
+          >
+            <RemoteImageFields />
+            {alias}
+            <Check name="update" label="Keep it up to date" />
+            <LatestProgress description="Downloading image" />
+          </DialogAction>
+        </>
+      }
+    />
+  );
+}
+
+export function ImageDetail() {
+  const fingerprint = useParams().name!;
+  const { api } = useScope();
+  const url = api(path`/1.0/images/${fingerprint}`);
+  const image = useApi<Image>(url).data;
+  return (
+    <DetailPage
+      noun="image"
+      name={image ? imageLabel(image) : fingerprint.slice(0, 12)}
+      parent={["Images", "/images"]}
+      base={path`/images/${fingerprint}`}
+      url={url}
+      fields={["auto_update", "public", "properties", "profiles", "expires_at"]}
+      consequence="Instances that were created from it keep working."
+      above={
+        image && (
+          <Facts
+            items={[
+              ["Fingerprint", <code>{image.fingerprint}</code>],
+              ["Architecture", image.architecture],
+              ["Size", format.bytes(image.size)],
+              ["Added", format.time(image.uploaded_at)],
+            ]}
+          />
+        )
+      }
+      below={image && <Aliases image={image} />}
+    >
+      {(value, change) => {
+        const properties = (value.properties ?? {}) as Config;
+        return (
+          <>
+            <Input
+              label="Description"
+              value={properties.description ?? ""}
+              onChange={(event) => change({ properties: { ...properties, description: event.target.value } })}
+            />
+            <Check
+              label="Anyone may download it"
+              checked={!!value.public}
+              onChange={(event) => change({ public: event.target.checked })}
+            />
+            <Check
+              label="Keep it up to date"
+              checked={!!value.auto_update}
+              onChange={(event) => change({ auto_update: event.target.checked })}
+            />
+          </>
+        );
+      }}
+    </DetailPage>
+  );
+}
+
+function Aliases({ image }: { image: Image }) {
+  const { api } = useScope();
+  const add = (
+    <DialogAction
+      label="Add alias"
+      title="Add an alias"
+      run={({ text }) => call("POST", api("/1.0/images/aliases"), { name: text("name"), target: image.fingerprint })}
+    >
+      <Input label="Name" name="name" required />
+    </DialogAction>
+  );
+  return (
+    <Section title="Aliases" actions={add}>
+      <Table
+        label="aliases"
+        rows={image.aliases}
+        id={(row) => row.name}
+        empty={<p className="muted">It has none.</p>}
+        columns={[{ title: "Name", text: (row) => row.name }]}
+        actions={({ name }) => (
+          <Delete noun="alias" name={name} run={async () => call("DELETE", api(path`/1.0/images/aliases/${name}`))} />
+        )}
+      />
+    </Section>
+  );
+}

@@ -1,0 +1,347 @@
+import { useQuery } from "@tanstack/react-query";
+import { Suspense, lazy, useEffect, useState } from "react";
+import { Link, Route, Routes, useNavigate, useParams } from "react-router-dom";
+import { call, download, path, send } from "../api/client";
+import { useApi } from "../api/live";
+import type { Instance as InstanceType, InstanceState } from "../api/types";
+import { Editor } from "../components/Editor";
+import { Table } from "../components/Table";
+import { DialogAction } from "../components/actions";
+import { Badge, Check, Empty, Facts, Input, ListInput, Load, Page, Section, Select, Tabs } from "../components/basics";
+import { useParameter, useScope, useTargets } from "../context";
+import * as format from "../format";
+import { ReplicaAge } from "./Cluster";
+import { HistoryList } from "./History";
+import { PowerActions, isActive } from "./Instances";
+import { LatestProgress } from "./Operations";
+import { Snapshots } from "./Snapshots";
+
+const Terminal = lazy(() => import("../components/Terminal"));
+const Chart = lazy(() => import("../components/Chart"));
+const FIELDS = ["architecture", "description", "ephemeral", "profiles", "config", "devices"];
+const SAMPLE_SECONDS = 2;
+const MAX_SAMPLES = 61;
+
+interface Props {
+  instance: InstanceType;
+  url: string;
+}
+
+export function Instance() {
+  const name = useParams().name!;
+  const { api, link, isAdmin } = useScope();
+  const navigate = useNavigate();
+  const url = path`/1.0/instances/${name}`;
+  const loaded = useApi<InstanceType>(api(url));
+  const tabs = [
+    "Terminal",
+    "Console",
+    "Logs",
+    "Snapshots",
+    "Devices",
+    "Configuration",
+    ...(isAdmin ? ["History"] : []),
+  ];
+  return (
+    <Page
+      title={name}
+      parent={["Instances", "/instances"]}
+      badge={loaded.data && <Badge>{loaded.data.status}</Badge>}
+      actions={
+        loaded.data && (
+          <>
+            <Move instance={loaded.data} url={url} />
+            <Export instance={loaded.data} url={url} />
+            <PowerActions instances={[loaded.data]} onDeleted={() => navigate(link("/instances"))} />
+          </>
+        )
+      }
+    >
+      <Load from={loaded}>
+        {(instance) => (
+          <>
+            <Tabs
+              base={path`/instances/${name}`}
+              tabs={[["Overview", ""], ...tabs.map((tab): [string, string] => [tab, `/${tab.toLowerCase()}`])]}
+            />
+            <Suspense>
+              <Routes>
+                <Route index element={<Overview key={url} instance={instance} url={url} />} />
+                <Route path="terminal" element={<WhileRunning instance={instance} kind="exec" />} />
+                <Route path="console" element={<WhileRunning instance={instance} kind="console" />} />
+                <Route path="logs" element={<Logs url={url} />} />
+                <Route path="snapshots" element={<Snapshots url={url} noun="instance" name={name} />} />
+                <Route path="devices" element={<Devices instance={instance} url={url} />} />
+                <Route path="configuration" element={<Configuration url={url} />} />
+                <Route path="history" element={<HistoryList object={api(url)} />} />
+              </Routes>
+            </Suspense>
+          </>
+        )}
+      </Load>
+    </Page>
+  );
+}
+
+function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec" | "console" }) {
+  if (isActive(instance) && instance.status !== "Frozen")
+    return <Terminal key={kind} name={instance.name} kind={kind} />;
+  return <Empty title={`${instance.name} is not running`}>Start it to connect.</Empty>;
+}
+
+const percent = (value: number) => `${value.toFixed(value < 10 ? 1 : 0)} %`;
+const byteRate = (value: number) => `${format.bytes(value)}/s`;
+
+function Overview({ instance, url }: Props) {
+  const { api, link, isClustered } = useScope();
+  // Usage causes no events, so it is sampled while the page is visible.
+  const state = useApi<InstanceState>(
+    instance.status === "Error" ? null : api(`${url}/state`),
+    isActive(instance) ? SAMPLE_SECONDS : undefined,
+  ).data;
+  const interfaces = Object.entries(state?.network ?? {}).filter(([name]) => name !== "lo");
+  const addresses = interfaces.flatMap(([, one]) =>
+    one.addresses.filter(({ scope }) => scope === "global").map(({ address }) => address),
+  );
+  const [root] = Object.values(state?.disk ?? {});
+  const failover = state?.failover;
+  return (
+    <div className="stack">
+      <Facts
+        items={[
+          ["Description", instance.description],
+          ["Member", isClustered && instance.location],
+          ["Addresses", addresses.join(", ")],
+          ["Image", instance.config["image.description"]],
+          ["Architecture", instance.architecture],
+          ["Created", format.time(instance.created_at)],
+          ["Processes", state?.processes],
+          ["Disk usage", root?.usage > 0 && format.bytes(root.usage)],
+          ["CPU limit", instance.expanded_config["limits.cpu"]],
+          ["Memory limit", instance.expanded_config["limits.memory"]],
+          [
+            "Profiles",
+            <span className="row">
+              {instance.profiles.map((name) => (
+                <Link key={name} to={link(path`/profiles/${name}`)}>
+                  {name}
+                </Link>
+              ))}
+            </span>,
+          ],
+          ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
+          ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
+        ]}
+      />
+      {instance.status === "Error" && (
+        <Empty title={`${instance.location} is offline`}>The state of this instance is not known.</Empty>
+      )}
+      {isActive(instance) && state && <Usage state={state} />}
+    </div>
+  );
+}
+
+function Usage({ state }: { state: InstanceState }) {
+  const [samples, setSamples] = useState<{ at: number; state: InstanceState }[]>([]);
+  useEffect(() => {
+    const add = () => setSamples((old) => [...old, { at: performance.now() / 1000, state }].slice(-MAX_SAMPLES));
+    add();
+    // An idle instance has the same state for several readings.
+    const timer = setInterval(add, 1500 * SAMPLE_SECONDS);
+    return () => clearInterval(timer);
+  }, [state]);
+  const later = samples.slice(1);
+  const times = later.map(({ at }) => at);
+  const rate = (read: (state: InstanceState) => number) =>
+    later.map(
+      (sample, index) =>
+        Math.max(read(sample.state) - read(samples[index].state), 0) /
+        Math.max(sample.at - samples[index].at, SAMPLE_SECONDS / 2),
+    );
+  const traffic = (counter: "bytes_received" | "bytes_sent") =>
+    rate((one) =>
+      Object.entries(one.network ?? {}).reduce(
+        (sum, [name, nic]) => sum + (name === "lo" ? 0 : nic.counters[counter]),
+        0,
+      ),
+    );
+  return (
+    <div className="grid">
+      <Chart
+        title="CPU"
+        times={times}
+        series={{ "of one core": rate((one) => one.cpu.usage / 1e7) }}
+        format={percent}
+        minTop={10}
+      />
+      <Chart
+        title="Memory"
+        times={samples.map(({ at }) => at)}
+        series={{ used: samples.map((one) => one.state.memory.usage) }}
+        format={format.bytes}
+        minTop={2 ** 20}
+      />
+      <Chart
+        title="Network"
+        times={times}
+        series={{ in: traffic("bytes_received"), out: traffic("bytes_sent") }}
+        format={byteRate}
+        minTop={1000}
+      />
+    </div>
+  );
+}
+
+const CONSOLE = "console output";
+const MAX_LOG_LENGTH = 500_000;
+
+function Logs({ url }: { url: string }) {
+  const { api } = useScope();
+  const files = (useApi<string[]>(api(`${url}/logs`)).data ?? []).map((file) =>
+    decodeURIComponent(file.split("?")[0].split("/").at(-1)!),
+  );
+  const [chosen, choose] = useParameter("file");
+  const file = chosen || CONSOLE;
+  const source = api(file === CONSOLE ? `${url}/console` : url + path`/logs/${file}`);
+  const log = useQuery({ queryKey: [source, "text"], queryFn: async () => (await send("GET", source)).text() });
+  return (
+    <div className="stack">
+      <div className="key narrow">
+        <Select
+          label="Log"
+          options={[CONSOLE, ...files]}
+          value={file}
+          onChange={(event) => choose(event.target.value)}
+        />
+        <button onClick={() => void log.refetch()}>Reload</button>
+      </div>
+      <Load from={{ data: log.data, error: log.error, reload: log.refetch }}>
+        {(text) =>
+          text.trim() ? (
+            <pre className="log card" tabIndex={0}>
+              {text.slice(-MAX_LOG_LENGTH).replace(/\x1b\[[0-9;?]*[A-Za-z]|\r/g, "")}
+            </pre>
+          ) : (
+            <Empty title="This log is empty" />
+          )
+        }
+      </Load>
+    </div>
+  );
+}
+
+function Devices({ instance, url }: Props) {
+  const { api } = useScope();
+  const inherited = Object.entries(instance.expanded_devices).filter(([name]) => !(name in instance.devices));
+  return (
+    <>
+      <Editor url={api(url)} fields={FIELDS} only={["devices"]} />
+      <Section title="From profiles">
+        <Table
+          label="inherited devices"
+          rows={inherited}
+          id={([name]) => name}
+          empty={<Empty title="Its profiles add no devices" />}
+          columns={[
+            { title: "Name", text: ([name]) => name },
+            { title: "Type", text: ([, device]) => device.type },
+            {
+              title: "Keys",
+              text: ([, { type: _type, ...keys }]) =>
+                Object.entries(keys)
+                  .map((pair) => pair.join("="))
+                  .join(", "),
+            },
+          ]}
+        />
+      </Section>
+    </>
+  );
+}
+
+function Configuration({ url }: { url: string }) {
+  return (
+    <Editor url={useScope().api(url)} fields={FIELDS} entity="instance" only={["description", "config"]}>
+      {(value, change) => (
+        <ListInput
+          label="Profiles"
+          help="Later ones override earlier ones"
+          value={value.profiles}
+          onChange={(profiles) => change({ profiles })}
+        />
+      )}
+    </Editor>
+  );
+}
+
+function Move({ instance, url }: Props) {
+  const { api } = useScope();
+  const targets = useTargets().filter((name) => name !== instance.location);
+  const move = async (target: string, live: boolean) => {
+    const setState = (action: string) => call("PUT", api(`${url}/state`), { action, timeout: 60 });
+    const restarts = isActive(instance) && !live;
+    if (restarts) await setState("stop");
+    try {
+      await call("POST", api(url, { target }), { name: instance.name, migration: true, live });
+    } finally {
+      if (restarts) await setState("start");
+    }
+  };
+  if (!targets.length) return null;
+  return (
+    <DialogAction
+      label="Move"
+      title={`Move instance ${instance.name}`}
+      done={`Moved ${instance.name}`}
+      run={({ text, flag }) => move(text("target"), flag("live"))}
+    >
+      <Select label="To member" name="target" options={targets} />
+      {isActive(instance) && (
+        <Check
+          name="live"
+          defaultChecked={instance.ephemeral}
+          required={instance.ephemeral}
+          label="Keep its processes running. This needs CRIU; otherwise it is stopped and started again"
+        />
+      )}
+    </DialogAction>
+  );
+}
+
+function Export({ instance, url }: Props) {
+  const { api } = useScope();
+  const save = async (file: string, withSnapshots: boolean) => {
+    const name = `export-${Date.now()}`;
+    const backup = api(url + path`/backups/${name}`);
+    // It expires by itself if this page is closed first.
+    const expires_at = new Date(Date.now() + 86_400_000).toISOString();
+    await call("POST", api(`${url}/backups`), {
+      name,
+      expires_at,
+      instance_only: !withSnapshots,
+      compression_algorithm: "gzip",
+    });
+    try {
+      await download(api(url + path`/backups/${name}/export`), file);
+    } finally {
+      await call("DELETE", backup);
+    }
+  };
+  return (
+    <DialogAction
+      label="Export"
+      title={`Export instance ${instance.name}`}
+      run={({ text, flag }) => save(text("file"), flag("snapshots"))}
+    >
+      <Input
+        label="File name"
+        name="file"
+        required
+        defaultValue={`${instance.name}.tar.gz`}
+        help="Restore it with: lxc import FILE"
+      />
+      <Check name="snapshots" label="Include the snapshots" defaultChecked />
+      <LatestProgress description="Backing up instance" />
+    </DialogAction>
+  );
+}

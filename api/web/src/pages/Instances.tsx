@@ -1,0 +1,221 @@
+import { type FormEvent, useState } from "react";
+import { Link, useNavigate } from "react-router-dom";
+import { call, path } from "../api/client";
+import { messageOf, useApi } from "../api/live";
+import type { Image, Instance, Named } from "../api/types";
+import { Table } from "../components/Table";
+import { Action, DialogAction, useRequest } from "../components/actions";
+import { Badge, Check, Empty, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
+import { helpText, useKeys } from "../components/keys";
+import { useScope, useTargets } from "../context";
+import * as format from "../format";
+import { RemoteImageFields, imageLabel, remoteSource } from "./Images";
+import { LatestProgress } from "./Operations";
+
+const CONCURRENCY = 8;
+const SHUTDOWN_SECONDS = 60;
+
+export const isActive = (instance: Instance) => ["Running", "Ready", "Frozen"].includes(instance.status);
+
+/** Run `work` for all instances, and then fail with every error. */
+async function forEach(instances: Instance[], work: (instance: Instance) => Promise<unknown>): Promise<void> {
+  const queue = [...instances];
+  const errors: string[] = [];
+  const worker = async () => {
+    for (let next; (next = queue.shift());) {
+      const { name } = next;
+      await work(next).catch((error) => errors.push(`${name}: ${messageOf(error)}`));
+    }
+  };
+  await Promise.all(Array.from({ length: CONCURRENCY }, worker));
+  if (errors.length) throw new Error(errors.join("\n"));
+}
+
+/** The buttons that start, stop and delete one or more instances. Each skips those to which it does not apply. */
+export function PowerActions({ instances, onDeleted }: { instances: Instance[]; onDeleted?: () => void }) {
+  const { api } = useScope();
+  const active = instances.filter(isActive);
+  const startable = instances.filter((one) => ["Stopped", "Frozen"].includes(one.status));
+  const subject = (some: Instance[]) =>
+    some.length === 1 ? `instance ${some[0].name}` : format.count(some.length, "instance");
+  const names = (some: Instance[]) =>
+    some.length > 1 && <p className="names">{some.map((one) => one.name).join(", ")}</p>;
+  const change = ({ name }: Instance, action: string, force = false) =>
+    call("PUT", api(path`/1.0/instances/${name}/state`), { action, force, timeout: SHUTDOWN_SECONDS });
+  const remove = async (instance: Instance) => {
+    if (isActive(instance)) await change(instance, "stop", true);
+    if (!(isActive(instance) && instance.ephemeral)) await call("DELETE", api(path`/1.0/instances/${instance.name}`));
+  };
+  return (
+    <>
+      <Action
+        label="Start"
+        disabled={!startable.length}
+        run={() => forEach(startable, (one) => change(one, one.status === "Frozen" ? "unfreeze" : "start"))}
+      />
+      {["Restart", "Stop"].map((label) => (
+        <DialogAction
+          key={label}
+          label={label}
+          title={`${label} ${subject(active)}?`}
+          disabled={!active.length}
+          run={({ flag }) => forEach(active, (one) => change(one, label.toLowerCase(), flag("force")))}
+        >
+          {names(active)}
+          <Check name="force" label="Kill the processes instead of shutting down cleanly" />
+        </DialogAction>
+      ))}
+      <DialogAction
+        label="Delete"
+        kind="danger"
+        title={`Delete ${subject(instances)}?`}
+        done={`Deleted ${subject(instances)}`}
+        run={() => forEach(instances, remove).then(onDeleted)}
+      >
+        {names(instances)}
+        <p>
+          {active.length > 0 && "Running processes are killed. "}All files and snapshots are deleted. This cannot be
+          undone.
+        </p>
+      </DialogAction>
+    </>
+  );
+}
+
+export function Instances() {
+  const { api, link, isClustered } = useScope();
+  const launch = (
+    <Link className="button primary" to={link("/launch")}>
+      Launch instance
+    </Link>
+  );
+  return (
+    <Page title="Instances" actions={launch}>
+      <Load from={useApi<Instance[]>(api("/1.0/instances", { recursion: 1 }))}>
+        {(instances) => (
+          <Table
+            label="instances"
+            rows={instances}
+            id={(row) => row.name}
+            searchable
+            bulk={(rows) => <PowerActions instances={rows} />}
+            empty={<Empty title="No instances yet">Launch the first one from an image.</Empty>}
+            columns={[
+              {
+                title: "Name",
+                text: (row) => row.name,
+                render: (row) => <Link to={link(path`/instances/${row.name}`)}>{row.name}</Link>,
+              },
+              { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+              ...(isClustered ? [{ title: "Member", text: (row: Instance) => row.location }] : []),
+              { title: "Image", text: (row) => row.config["image.description"] ?? "", minor: true },
+              { title: "Profiles", text: (row) => row.profiles.join(", "), minor: true },
+              { title: "Description", text: (row) => row.description, minor: true },
+            ]}
+          />
+        )}
+      </Load>
+    </Page>
+  );
+}
+
+const REMOTE = "remote";
+
+export function Launch() {
+  const { api, link } = useScope();
+  const navigate = useNavigate();
+  const request = useRequest();
+  const keys = useKeys("instance");
+  const targets = useTargets();
+  const images = useApi<Image[]>(api("/1.0/images", { recursion: 1 }));
+  const profiles = useApi<Named[]>(api("/1.0/profiles", { recursion: 1 })).data ?? [];
+  const [chosenImage, setImage] = useState("");
+  // In the order in which they were chosen, which is the order in which they apply.
+  const [chosenProfiles, setProfiles] = useState(["default"]);
+  const image = chosenImage || images.data?.[0]?.fingerprint || REMOTE;
+
+  const onSubmit = (event: FormEvent<HTMLFormElement>) => {
+    event.preventDefault();
+    const form = new FormData(event.currentTarget);
+    const text = (field: string) => String(form.get(field) ?? "");
+    const name = text("name");
+    const configured = ["limits.cpu", "limits.memory", "cloud-init.user-data"].filter((key) => text(key).trim());
+    void request.run(async () => {
+      await call("POST", api("/1.0/instances", { target: text("target") }), {
+        name,
+        source: image === REMOTE ? remoteSource(text) : { type: "image", fingerprint: image },
+        profiles: chosenProfiles,
+        config: Object.fromEntries(configured.map((key) => [key, text(key)])),
+        start: form.has("start"),
+      });
+      navigate(link(path`/instances/${name}`));
+    }, `Created instance ${name}`);
+  };
+
+  return (
+    <Page title="Launch an instance" parent={["Instances", "/instances"]}>
+      <Load from={images}>
+        {(local) => (
+          <form className="editor stack" onSubmit={onSubmit}>
+            <Input label="Name" name="name" required autoFocus help="Letters, digits and hyphens" />
+            <Select
+              label="Image"
+              value={image}
+              onChange={(event) => setImage(event.target.value)}
+              options={[
+                ...local.map((one): [string, string] => [one.fingerprint, imageLabel(one)]),
+                [REMOTE, "From an image server…"],
+              ]}
+            />
+            {image === REMOTE && <RemoteImageFields />}
+            <fieldset className="plain">
+              <legend>Profiles</legend>
+              <div className="row">
+                {profiles.map(({ name }) => (
+                  <Check
+                    key={name}
+                    label={name}
+                    checked={chosenProfiles.includes(name)}
+                    onChange={(event) =>
+                      setProfiles([
+                        ...chosenProfiles.filter((one) => one !== name),
+                        ...(event.target.checked ? [name] : []),
+                      ])
+                    }
+                  />
+                ))}
+              </div>
+            </fieldset>
+            {targets.length > 0 && (
+              <Select label="Member" name="target" options={[["", "Let the cluster choose"], ...targets]} />
+            )}
+            <div className="columns">
+              <Input label="CPU limit" name="limits.cpu" placeholder="Unlimited" help={helpText(keys["limits.cpu"])} />
+              <Input
+                label="Memory limit"
+                name="limits.memory"
+                placeholder="Unlimited"
+                help={helpText(keys["limits.memory"])}
+              />
+            </div>
+            <TextArea
+              label="cloud-init user data"
+              name="cloud-init.user-data"
+              rows={5}
+              placeholder="#cloud-config"
+              help={helpText(keys["cloud-init.user-data"])}
+            />
+            <Check label="Start it" name="start" defaultChecked />
+            {request.error && <Notice kind="bad">{request.error}</Notice>}
+            <div className="row">
+              <button className="primary" aria-busy={request.isBusy} disabled={request.isBusy}>
+                Launch
+              </button>
+              {request.isBusy && <LatestProgress description="Creating instance" />}
+            </div>
+          </form>
+        )}
+      </Load>
+    </Page>
+  );
+}

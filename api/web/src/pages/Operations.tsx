@@ -1,0 +1,95 @@
+import { call, path } from "../api/client";
+import { useApi, useLive } from "../api/live";
+import type { Operation } from "../api/types";
+import { Table } from "../components/Table";
+import { DialogAction } from "../components/actions";
+import { Badge, Empty, Load, Page } from "../components/basics";
+import { useScope } from "../context";
+import * as format from "../format";
+
+export const isRunning = (operation: Operation) => operation.status_code < 200;
+
+function progressOf(operation: Operation): string {
+  const texts = Object.entries(operation.metadata ?? {}).filter(
+    ([key, value]) => key.endsWith("_progress") && typeof value === "string",
+  );
+  return texts.map(([, value]) => value).join(", ");
+}
+
+function Progress({ operation }: { operation: Operation }) {
+  const text = progressOf(operation);
+  const percent = text.match(/(\d+)%/)?.[1];
+  return (
+    <div className="meter">
+      <span className="muted">{text}</span>
+      <progress aria-label={operation.description} max={100} value={percent} />
+    </div>
+  );
+}
+
+/** The progress of the newest running operation with this description. */
+export function LatestProgress({ description }: { description: string }) {
+  const operation = useLive((live) =>
+    [...live.operations.values()].findLast((one) => one.description === description && isRunning(one)),
+  );
+  return operation && <Progress operation={operation} />;
+}
+
+function subjectOf(operation: Operation): string {
+  const urls = Object.values(operation.resources ?? {}).flat();
+  return [...new Set(urls.map((url) => decodeURIComponent(url.split("?")[0].split("/").at(-1)!)))].join(", ");
+}
+
+export function Operations() {
+  const { api, isClustered } = useScope();
+  const seen = useLive((live) => live.operations);
+  return (
+    <Page title="Operations">
+      <Load from={useApi<Record<string, Operation[]>>(api("/1.0/operations", { recursion: 1 }))}>
+        {(byStatus) => {
+          // The server forgets finished operations after a few seconds. Those seen in events are kept here.
+          const all = new Map([
+            ...Object.values(byStatus ?? {})
+              .flat()
+              .map((one) => [one.id, one] as const),
+            ...seen,
+          ]);
+          return (
+            <Table
+              label="operations"
+              rows={[...all.values()].sort(
+                (a, b) => Number(isRunning(b)) - Number(isRunning(a)) || b.created_at.localeCompare(a.created_at),
+              )}
+              id={(row) => row.id}
+              empty={<Empty title="Nothing is running">Launches, copies and other long tasks appear here.</Empty>}
+              columns={[
+                { title: "Operation", text: (row) => `${row.description} ${subjectOf(row)}` },
+                { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
+                {
+                  title: "Progress",
+                  render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : row.err),
+                },
+                ...(isClustered ? [{ title: "Member", text: (row: Operation) => row.location, minor: true }] : []),
+                { title: "Started", text: (row) => format.time(row.created_at), minor: true },
+              ]}
+              actions={(row) =>
+                row.may_cancel &&
+                isRunning(row) && (
+                  <DialogAction
+                    label="Cancel"
+                    submit="Cancel operation"
+                    kind="danger"
+                    title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
+                    run={() => call("DELETE", api(path`/1.0/operations/${row.id}`))}
+                  >
+                    <p>What it has done so far is rolled back.</p>
+                  </DialogAction>
+                )
+              }
+            />
+          );
+        }}
+      </Load>
+    </Page>
+  );
+}

@@ -1,0 +1,67 @@
+import { call, path } from "../api/client";
+import { useApi } from "../api/live";
+import type { Snapshot } from "../api/types";
+import { Table } from "../components/Table";
+import { Delete, DialogAction } from "../components/actions";
+import { Empty, Input, Load, Section } from "../components/basics";
+import { useScope } from "../context";
+import * as format from "../format";
+
+/** The snapshots of the instance or custom volume at `url`. `target` is a volume's member. */
+export function Snapshots({ url, noun, name, target }: { url: string; noun: string; name: string; target?: string }) {
+  const { api } = useScope();
+  const short = (snapshot: Snapshot) => snapshot.name.split("/").at(-1)!;
+  const create = (
+    <DialogAction
+      label="Create snapshot"
+      submit="Create"
+      kind="primary"
+      title={`Create a snapshot of ${name}`}
+      done="Created the snapshot"
+      run={({ text }) => call("POST", api(`${url}/snapshots`, { target }), { name: text("name") })}
+    >
+      <Input label="Name" name="name" help="If empty, it follows snapshots.pattern" />
+    </DialogAction>
+  );
+  return (
+    <Section title="Snapshots" actions={create}>
+      <Load from={useApi<Snapshot[]>(api(`${url}/snapshots`, { recursion: 1, target }))}>
+        {(snapshots) => (
+          <Table
+            label="snapshots"
+            rows={snapshots.toReversed()}
+            id={short}
+            empty={<Empty title="No snapshots">A snapshot lets you return to the present state later.</Empty>}
+            columns={[
+              { title: "Name", text: short },
+              { title: "Taken", text: (row) => format.time(row.created_at) },
+              { title: "Expires", text: (row) => format.time(row.expires_at) || "Never", minor: true },
+            ]}
+            actions={(row) => (
+              <>
+                <DialogAction
+                  label="Restore"
+                  name={`Restore snapshot ${short(row)}`}
+                  kind="danger"
+                  title={`Restore ${noun} ${name} to snapshot ${short(row)}?`}
+                  done={`Restored ${name} to ${short(row)}`}
+                  run={() => call("PUT", api(url, { target }), { restore: short(row) })}
+                >
+                  <p>
+                    Everything that has changed since then is lost.
+                    {noun === "instance" && " If it is running, it is restarted."}
+                  </p>
+                </DialogAction>
+                <Delete
+                  noun="snapshot"
+                  name={short(row)}
+                  run={() => call("DELETE", api(url + path`/snapshots/${short(row)}`, { target }))}
+                />
+              </>
+            )}
+          />
+        )}
+      </Load>
+    </Section>
+  );
+}

@@ -1,0 +1,166 @@
+/** The pages of profiles, networks, projects and the server's settings. */
+
+import { useState } from "react";
+import { useParams } from "react-router-dom";
+import { call, path, query } from "../api/client";
+import { useApi } from "../api/live";
+import type { Named, Network } from "../api/types";
+import { Editor } from "../components/Editor";
+import { Badge, Page, Select } from "../components/basics";
+import { useParameter, useScope, useTargets } from "../context";
+import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
+
+export function Profiles() {
+  const { api } = useScope();
+  return (
+    <ListPage<Named>
+      title="Profiles"
+      url="/1.0/profiles"
+      name={(row) => row.name}
+      to={(row) => path`/profiles/${row.name}`}
+      columns={[DESCRIPTION, USED_BY]}
+      purpose="A profile holds configuration and devices that several instances share."
+      actions={<Create noun="profile" entity="instance" run={(body) => call("POST", api("/1.0/profiles"), body)} />}
+    />
+  );
+}
+
+export function ProfileDetail() {
+  const name = useParams().name!;
+  return (
+    <DetailPage
+      noun="profile"
+      name={name}
+      parent={["Profiles", "/profiles"]}
+      base={path`/profiles/${name}`}
+      url={useScope().api(path`/1.0/profiles/${name}`)}
+      entity="instance"
+      fields={["description", "config", "devices"]}
+    />
+  );
+}
+
+export function Networks() {
+  const { isAdmin } = useScope();
+  const [type, setType] = useState("bridge");
+  return (
+    <ListPage<Network>
+      title="Networks"
+      url="/1.0/networks"
+      filter={(row) => row.managed}
+      name={(row) => row.name}
+      to={(row) => path`/networks/${row.name}`}
+      columns={[
+        { title: "Type", text: (row) => row.type, minor: true },
+        { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+        { title: "IPv4", text: (row) => row.config["ipv4.address"] ?? "" },
+        { title: "IPv6", text: (row) => row.config["ipv6.address"] ?? "", minor: true },
+        DESCRIPTION,
+        USED_BY,
+      ]}
+      purpose="A managed network gives instances addresses and names."
+      actions={
+        isAdmin && (
+          <Create
+            noun="network"
+            entity={`network-${type}`}
+            run={(body) => call("POST", "/1.0/networks", { ...body, type })}
+          >
+            <Select
+              label="Type"
+              options={["bridge", "macvlan", "physical"]}
+              value={type}
+              onChange={(event) => setType(event.target.value)}
+            />
+          </Create>
+        )
+      }
+    />
+  );
+}
+
+/** Choose between an object's cluster-wide keys and those of one member. Returns the member and the control. */
+export function useMemberChoice() {
+  const [target, setTarget] = useParameter("member");
+  const members = useTargets();
+  const control = members.length > 0 && (
+    <div className="key narrow">
+      <Select
+        label="Scope"
+        help="Some keys have a value for each member"
+        options={[["", "Whole cluster"], ...members]}
+        value={target}
+        onChange={(event) => setTarget(event.target.value)}
+      />
+    </div>
+  );
+  return [target, control] as const;
+}
+
+export function NetworkDetail() {
+  const name = useParams().name!;
+  const url = useScope().api(path`/1.0/networks/${name}`);
+  const [target, control] = useMemberChoice();
+  return (
+    <DetailPage
+      noun="network"
+      name={name}
+      parent={["Networks", "/networks"]}
+      base={path`/networks/${name}`}
+      url={url}
+      editUrl={query(url, { target })}
+      above={control}
+      entity={`network-${useApi<Network>(url).data?.type}`}
+      fields={["description", "config"]}
+    />
+  );
+}
+
+export function Projects() {
+  return (
+    <ListPage<Named>
+      title="Projects"
+      url="/1.0/projects"
+      name={(row) => row.name}
+      to={(row) => path`/projects/${row.name}`}
+      columns={[
+        DESCRIPTION,
+        { title: "Restricted", text: (row) => (row.config.restricted === "true" ? "Yes" : "No") },
+        USED_BY,
+      ]}
+      purpose="A project separates instances, and can limit them."
+      actions={
+        useScope().isAdmin && (
+          <Create noun="project" entity="project" run={(body) => call("POST", "/1.0/projects", body)} />
+        )
+      }
+    />
+  );
+}
+
+export function ProjectDetail() {
+  const name = useParams().name!;
+  return (
+    <DetailPage
+      noun="project"
+      name={name}
+      parent={["Projects", "/projects"]}
+      base={path`/projects/${name}`}
+      url={path`/1.0/projects/${name}`}
+      entity="project"
+      fields={["description", "config"]}
+    />
+  );
+}
+
+export function Settings() {
+  const [target, control] = useMemberChoice();
+  return (
+    <Page title="Settings">
+      <div className="stack">
+        {control}
+        <Editor url={query("/1.0", { target })} entity="server" fields={["config"]} />
+      </div>
+    </Page>
+  );
+}

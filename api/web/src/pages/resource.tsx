@@ -1,0 +1,196 @@
+/** The list page and the detail page that most kinds of objects share. */
+
+import { type ComponentProps, type ReactNode, useState } from "react";
+import { Link, Route, Routes, useNavigate } from "react-router-dom";
+import { call } from "../api/client";
+import { useApi } from "../api/live";
+import type { Config, Named } from "../api/types";
+import { Editor } from "../components/Editor";
+import { type Column, Table } from "../components/Table";
+import { Delete, DialogAction, type Values } from "../components/actions";
+import { Empty, Input, Load, Page, Tabs } from "../components/basics";
+import { KeysForm } from "../components/keys";
+import { useScope } from "../context";
+import { HistoryList } from "./History";
+
+interface ListProps<T> {
+  title: string;
+  url: string;
+  name: (row: T) => string;
+  /** The link to a row's detail page. */
+  to: (row: T) => string;
+  columns: Column<T>[];
+  filter?: (row: T) => boolean;
+  actions?: ReactNode;
+  /** What these objects are for, shown while there are none. */
+  purpose: string;
+  children?: ReactNode;
+}
+
+export function ListPage<T>({
+  title,
+  url,
+  name,
+  to,
+  columns,
+  filter = () => true,
+  actions,
+  purpose,
+  children,
+}: ListProps<T>) {
+  const { api, link } = useScope();
+  return (
+    <Page title={title} actions={actions}>
+      <Load from={useApi<T[]>(api(url, { recursion: 1 }))}>
+        {(rows) => (
+          <Table
+            label={title.toLowerCase()}
+            rows={rows.filter(filter)}
+            id={to}
+            searchable
+            empty={<Empty title={`No ${title.toLowerCase()} yet`}>{purpose}</Empty>}
+            columns={[
+              { title: "Name", text: name, render: (row) => <Link to={link(to(row))}>{name(row)}</Link> },
+              ...columns,
+            ]}
+          />
+        )}
+      </Load>
+      {children}
+    </Page>
+  );
+}
+
+export const DESCRIPTION: Column<Named> = { title: "Description", text: (row) => row.description, minor: true };
+export const USED_BY: Column<Named> = { title: "Used by", text: (row) => String(row.used_by?.length ?? 0) };
+
+interface CreateProps {
+  noun: string;
+  entity: string;
+  /** Sends the request. `body` has the name, the description and the configuration. */
+  run: (body: object, values: Values) => Promise<unknown>;
+  children?: ReactNode;
+}
+
+export function Create({ noun, entity, run, children }: CreateProps) {
+  const [config, setConfig] = useState<Config>({});
+  const create = async (values: Values) => {
+    await run({ name: values.text("name"), description: values.text("description"), config }, values);
+    setConfig({});
+  };
+  return (
+    <DialogAction
+      label={`Create ${noun}`}
+      submit="Create"
+      kind="primary"
+      title={`Create a ${noun}`}
+      done={`Created the ${noun}`}
+      run={create}
+    >
+      <Input label="Name" name="name" required />
+      <Input label="Description" name="description" />
+      {children}
+      <KeysForm entity={entity} config={config} onChange={setConfig} />
+    </DialogAction>
+  );
+}
+
+interface DetailProps extends Omit<ComponentProps<typeof Editor>, "url"> {
+  noun: string;
+  name: string;
+  parent: [label: string, url: string];
+  /** This page's own path, without a tab. */
+  base: string;
+  /** The object's URL, with its project. */
+  url: string;
+  /** The URL that the editor uses, if it is another one. */
+  editUrl?: string;
+  /** What a deletion destroys. */
+  consequence?: string;
+  actions?: ReactNode;
+  above?: ReactNode;
+  below?: ReactNode;
+}
+
+export function DetailPage({
+  noun,
+  name,
+  parent,
+  base,
+  url,
+  editUrl = url,
+  consequence,
+  actions,
+  above,
+  below,
+  ...editor
+}: DetailProps) {
+  const { link, isAdmin } = useScope();
+  const navigate = useNavigate();
+  const remove = async () => {
+    await call("DELETE", url);
+    navigate(link(parent[1]));
+  };
+  const tabs: [string, string][] = [
+    ["Settings", ""],
+    ["Used by", "/used-by"],
+    ["History", "/history"],
+  ];
+  const loaded = useApi<Partial<Named>>(url);
+  const isShown = ([, suffix]: string[]) =>
+    suffix === "/history" ? isAdmin : !suffix || loaded.data?.used_by !== undefined;
+  return (
+    <Page
+      title={name}
+      parent={parent}
+      actions={
+        <>
+          {actions}
+          <Delete noun={noun} name={name} run={remove}>
+            {consequence}
+          </Delete>
+        </>
+      }
+    >
+      <Load from={loaded}>
+        {(object) => (
+          <>
+            <Tabs base={base} tabs={tabs.filter(isShown)} />
+            <Routes>
+              <Route
+                index
+                element={
+                  <div className="stack">
+                    {above}
+                    <Editor url={editUrl} {...editor} />
+                    {below}
+                  </div>
+                }
+              />
+              <Route path="used-by" element={<UsedBy urls={object.used_by ?? []} />} />
+              <Route path="history" element={<HistoryList object={url} />} />
+            </Routes>
+          </>
+        )}
+      </Load>
+    </Page>
+  );
+}
+
+function UsedBy({ urls }: { urls: string[] }) {
+  const render = (url: string) => {
+    // The server has encoded the name already.
+    const match = url.match(/^\/1\.0(\/(?:instances|profiles|images|networks)\/[^/?]+(?:\?.*)?)$/);
+    const text = decodeURIComponent(url.replace("/1.0/", ""));
+    return match ? <Link to={match[1]}>{text}</Link> : text;
+  };
+  return (
+    <Table
+      label="users"
+      rows={urls}
+      id={(url) => url}
+      empty={<Empty title="Nothing uses it" />}
+      columns={[{ title: "Object", render }]}
+    />
+  );
+}
