@@ -30,8 +30,10 @@ CLIENT_HEADER = "x-lxd-node-client"
 """Header with the user name, protocol and address of a forwarded request's client, as a URL-encoded form."""
 PROJECTS_HEADER = "x-lxd-node-projects"
 """Header with the comma-separated projects that a forwarded request's client is restricted to. It may be empty."""
+SESSION_HEADER = "x-lxd-node-session"
+"""Header with the ID of the browser login of a forwarded request's client."""
 IDENTITY_HEADERS = frozenset(
-    {PROJECTS_HEADER, CLIENT_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER}
+    {SESSION_HEADER, PROJECTS_HEADER, CLIENT_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER}
 )
 _CROSS_SITE_DENIED = (
     "not authorized: a cross-site request needs a trusted certificate and an origin allowed by "
@@ -70,6 +72,7 @@ def identify(trust: RequestAuthenticator, peer: Peer, headers: Mapping[str, str]
         author=requestor,
         trusted=UNTRUSTED_HEADER not in headers,
         login=login,
+        session=headers.get(SESSION_HEADER, ""),
         origin=origin,
         forwarded_for=client,
         projects=None if projects is None else frozenset(filter(None, projects.split(","))),
@@ -83,6 +86,8 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
         headers.append((CLIENT_HEADER.encode(), urlencode(client).encode()))
     if caller.projects is not None:
         headers.append((PROJECTS_HEADER.encode(), ",".join(sorted(caller.projects)).encode()))
+    if caller.session:
+        headers.append((SESSION_HEADER.encode(), caller.session.encode()))
     if caller.origin is not None:
         headers.append((ORIGIN_HEADER.encode(), caller.origin.encode("latin-1")))
     return headers if caller.trusted else [*headers, (UNTRUSTED_HEADER.encode(), b"1")]

@@ -21,6 +21,7 @@ from lxdnode.node.trio_util import run_until
 
 _MISDIRECTED = 421
 _DROPPED_REQUEST_HEADERS = IDENTITY_HEADERS | {
+    "authorization",
     "connection",
     "keep-alive",
     "proxy-connection",

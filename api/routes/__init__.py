@@ -23,6 +23,7 @@ from lxdnode.api.routes import (
     internal_moves,
     internal_orphans,
     internal_recovery,
+    logins,
     monitoring,
     network_acls,
     network_forwards,
@@ -35,6 +36,7 @@ from lxdnode.api.routes import (
     storage_volume_backups,
     storage_volume_snapshots,
     storage_volumes,
+    ui,
     warnings,
 )
 
@@ -42,6 +44,8 @@ BLUEPRINTS = (
     server.blueprint,
     monitoring.blueprint,
     certificates.blueprint,
+    logins.blueprint,
+    ui.blueprint,
     projects.blueprint,
     profiles.blueprint,
     instances.blueprint,

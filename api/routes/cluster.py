@@ -232,6 +232,8 @@ def _system_info() -> SystemInfo:
         load_averages=list(os.getloadavg()),
         total_ram=memory.total,
         free_ram=memory.free,
+        available_ram=memory.available,
+        logical_cpus=psutil.cpu_count() or 1,
         shared_ram=memory.shared,
         buffered_ram=memory.buffers,
         total_swap=swap.total,

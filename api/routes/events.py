@@ -8,6 +8,7 @@ import trio
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.cluster import status
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
 from lxdnode.node.projects.records import named_since
@@ -15,6 +16,8 @@ from lxdnode.node.projects.records import named_since
 blueprint = ApiBlueprint("events", __name__)
 
 _SINCE = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
+_HEALTH_INTERVAL = 0.5
+"""Seconds between checks of the cluster's health. Missing heartbeats cause no event."""
 _POLICY, _RESTART = 1008, 1012
 """Websocket close codes (RFC 6455, 7.4.1)."""
 
@@ -30,8 +33,12 @@ async def listen(request: ApiRequest) -> None:
     `gap`. A replaying client is not disconnected for reading slowly, and gets only the lifecycle events that have an
     `id`. Cluster members receive only this member's own events. Restricted clients get no log messages, and no
     events of objects outside their projects.
+
+    The type `health` must be asked for. Its first event comes at once, and another whenever this member's view of the
+    cluster changes: `leader`, `has_quorum`, `may_fail`, the `missing` voters and the `offline` members.
     """
-    types = frozenset(request.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
+    requested = frozenset(request.query.get("type", "").split(","))
+    types = requested & {*TYPES, "health"} or frozenset(TYPES)
     if types == {"logging"}:
         request.require_admin("reading the log")
     local, since = request.caller.member is not None, _since(request.query.get("since", ""))
@@ -45,6 +52,8 @@ async def listen(request: ApiRequest) -> None:
             nursery.start_soon(_cancel_on_disconnect, request, nursery.cancel_scope)
             if replayed and since is not None:
                 nursery.start_soon(_ignore_disconnect, _replay(request, listener, since))
+            if "health" in types:
+                nursery.start_soon(_send_health, request, listener)
             await _ignore_disconnect(_send(request, listener))
             nursery.cancel_scope.cancel()
 
@@ -74,6 +83,15 @@ async def _send(request: ApiRequest, listener: Listener) -> None:
         await request.socket.send(message)
     # The client fell behind. Close the socket, so that it knows that events were lost.
     await request.socket.close(_POLICY, "too slow: events were lost")
+
+
+async def _send_health(request: ApiRequest, listener: Listener) -> None:
+    last = None
+    while True:
+        if (health := status.summary(request.node)) != last:
+            listener.offer(encode(request.services.events.message("health", health)))
+        last = health
+        await trio.sleep(_HEALTH_INTERVAL)
 
 
 async def _replay(request: ApiRequest, listener: Listener, since: tuple[int, float]) -> None:

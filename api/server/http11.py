@@ -4,6 +4,7 @@ Unlike hypercorn's TCPServer and HTTPStream, it reads a request body only on dem
 """
 
 import http.client
+import re
 from collections.abc import Mapping
 from time import time
 from typing import Any, cast
@@ -37,6 +38,10 @@ _MAX_MERGED_CHUNKS = 256
 _MIN_DRAIN_COST = 16 * 2**10
 """Minimum size counted for each discarded body message."""
 _HOST = (b"host", b"lxd-node")
+_PROTOCOL = b"sec-websocket-protocol"
+_UI_PROTOCOL = (_PROTOCOL, b"lxd-node")
+_LOGIN_OFFER = re.compile(rb"lxd-node, *bearer\.([\w.-]+)")
+"""How a browser sends its login with a websocket request, where it cannot set headers."""
 _IGNORED = frozenset({b"sec-websocket-extensions", b"sec-websocket-protocol"})
 _NO_HANDSHAKE = (
     "A websocket request needs Connection: Upgrade, a Sec-WebSocket-Key, Sec-WebSocket-Version: 13, and no body"
@@ -103,8 +108,9 @@ class Protocol:
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         if self._app.node.logins.applies_to(headers):
             await self._app.node.logins.prepare()
+        known = self._client.client
         # A restricted client may have gained projects since its last request, and could lose them during this one.
-        if self._client.peer.kind == "tls" and not (self._client.client and self._client.client.is_admin):
+        if self._client.peer.kind == "tls" and not (known and known.is_admin and not known.session):
             caller = self._app.node.trust.authenticate(self._client.peer, headers)
             self._client.client = caller if caller and caller.member is None else None
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
@@ -122,9 +128,9 @@ class Protocol:
     async def _create_websocket(self, request: h11.Request, scope: dict[str, Any]) -> None:
         """Handle a websocket upgrade locally, or tunnel it to the member that owns the operation.
 
-        Extension and subprotocol headers are not needed, and are stripped so that hypercorn never parses them.
+        Extensions and subprotocols other than the UI's are stripped, so that hypercorn never parses them.
         """
-        headers = [(name, value) for name, value in scope["headers"] if name not in _IGNORED]
+        headers = [header for header in scope["headers"] if header[0] not in _IGNORED or header == _UI_PROTOCOL]
         if not is_handshake(headers, scope["http_version"]):
             await self._send_buffered(responses.error(400, _NO_HANDSHAKE))
             self._client.end()
@@ -165,6 +171,9 @@ class Protocol:
         raw = [_HOST, *(header for header in request.headers if header[0] not in left_out)]
         if is_embedded(sent):
             raw.append((b"origin", b"null"))
+        if offer := _LOGIN_OFFER.fullmatch(sent.get(_PROTOCOL, b"")):
+            raw = [header for header in raw if header[0] != _PROTOCOL]
+            raw += [_UI_PROTOCOL, (b"authorization", b"Bearer " + offer[1])]
         peer = self._client.peer
         return {
             "type": "http",

@@ -14,6 +14,7 @@ import trio
 
 from lxdnode.api.app import App
 from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
@@ -220,7 +221,7 @@ class Server:
         the secrets of other users' exec sessions. Runs until cancelled.
         """
         is_still_trusted = self._app.node.trust.is_still_trusted
-        tables = (CERTIFICATES, METRICS_CERTIFICATES, PROJECTS, MEMBERS, SETTINGS)
+        tables = (CERTIFICATES, METRICS_CERTIFICATES, PROJECTS, MEMBERS, SETTINGS, LOGINS)
         async with log.watch(*(table.name for table in tables)) as changes:
             while True:
                 for connection in list(self._connections):

@@ -75,7 +75,7 @@ class Socket:
             whole: Preserve message boundaries. By default, long messages are split.
         """
         self._websocket.scope[_WHOLE] = whole
-        await self._websocket.accept()
+        await self._websocket.accept(subprotocol=next(iter(self._websocket.requested_subprotocols), None))
         self.accepted = True
 
     async def receive(self) -> str | bytes:

@@ -103,6 +103,8 @@ class SystemInfo(msgspec.Struct):
     load_averages: list[float]
     total_ram: int
     free_ram: int
+    available_ram: int
+    logical_cpus: int
     shared_ram: int
     buffered_ram: int
     total_swap: int

@@ -54,6 +54,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     member: int | None = None
     login: int = 0
     """Revision of the secret that signed the caller's Candid login, or 0 if the caller has not logged in."""
+    session: str = ""
+    """ID of the browser login that the caller uses, or "". `author` is then the client that requested the login."""
     origin: str | None = None
     """Origin of the web page, if this is a cross-site browser request."""
     forwarded_for: dict[str, str] | None = None

@@ -1,4 +1,4 @@
-"""Authenticate API callers by TLS certificate, Unix socket credentials or a Candid login.
+"""Authenticate API callers by TLS certificate, Unix socket credentials, a browser login or a Candid login.
 
 For a Candid login, the client presents a macaroon issued by this server and discharged by the identity server. Only the
 identity server sees passwords.
@@ -13,7 +13,9 @@ import trio
 from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
+from lxdnode.node.auth import logins
 from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
@@ -156,6 +158,9 @@ class Authenticator:
         origin = headers.get("origin")
         if not _is_origin_allowed(origin, self._store.view()):
             return None  # Browsers present their client certificate for any web page.
+        scheme, _, secret = headers.get("authorization", "").partition(" ")
+        if scheme.lower() == "bearer" and origin is None and (caller := self._authenticate_session(peer, secret)):
+            return caller
         if self._logins.applies_to(headers):
             user, login = self._logins.user(headers), self._logins.revision
             return Caller(peer=peer, trusted=True, author=f"login:{user}", login=login, origin=origin) if user else None
@@ -166,6 +171,16 @@ class Authenticator:
         if self._is_trusted_by_ca(peer):
             return Caller(peer=peer, trusted=True, author=f"ca:{peer.fingerprint}", origin=origin)
         return None
+
+    def _authenticate_session(self, peer: Peer, secret: str) -> Caller | None:
+        view = self._store.view()
+        if (login := logins.find(view, secret, is_redeemed=True)) is None:
+            return None
+        session = logins.id_of(secret)
+        caller = Caller(peer=peer, trusted=True, author=login.author, login=login.candid_revision, session=session)
+        if caller.certificate:
+            caller = msgspec.structs.replace(caller, projects=allowed_projects(view, caller.certificate))
+        return None if _is_caller_revoked(caller, view) else caller
 
     def _is_trusted_by_ca(self, peer: Peer) -> bool:
         """Return whether `core.trust_ca_certificates` admits a peer. Removed members have a CA's certificate too."""
@@ -313,6 +328,8 @@ def allowed_projects(view: View, fingerprint: str) -> frozenset[str] | None:
 
 
 def _is_caller_revoked(caller: Caller, view: View) -> bool:
+    if caller.session and view.get(LOGINS, caller.session) is None:
+        return True
     return not _is_origin_allowed(caller.origin, view) or is_revoked(view, caller.author, caller.login, caller.projects)
 
 

@@ -16,6 +16,7 @@ from lxdnode.node.cli.failover import failover
 from lxdnode.node.cli.history import history
 from lxdnode.node.cli.init import init
 from lxdnode.node.cli.orphans import adopt, forget
+from lxdnode.node.cli.ui import ui
 
 _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
@@ -36,7 +37,7 @@ def lxd_node() -> None:
 
 
 for command in (
-    *(daemon, init, waitready, shutdown, version, certificate),
+    *(daemon, init, waitready, shutdown, version, certificate, ui),
     *(cluster, failover, history, store, doctor, adopt, forget, completion),
 ):
     lxd_node.add_command(command)

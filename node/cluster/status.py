@@ -48,6 +48,18 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
     }
 
 
+def summary(node: Node) -> dict[str, Any]:
+    """Return the leader, the quorum and the members that do not respond, as this member sees them."""
+    view, status, reachable = node.store.view(), node.log.status(), node.members.reachable()
+    return {
+        "leader": member_db.name_of(view, status.leader) if status.leader else "",
+        "has_quorum": status.has_quorum,
+        "may_fail": node.members.failure_tolerance(),
+        "missing": [member_db.name_of(view, number) for number in status.missing],
+        "offline": [member.name for member in member_db.members(view) if member.number not in reachable],
+    }
+
+
 async def _pools(storage: Storage, view: View) -> dict[str, list[str]]:
     warnings, unknown = storage.usage_monitor.warnings(), []
     try:

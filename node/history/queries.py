@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
@@ -313,4 +314,6 @@ def decode_redacted(table: str, name: str, value: bytes) -> Any:
         decoded["private_key"] = HIDDEN
     if any(table == tokens.name for tokens in TOKEN_TABLES):
         decoded["secret"] = HIDDEN
+    if table == LOGINS.name:
+        decoded["secret_hash"] = HIDDEN
     return decoded

@@ -148,6 +148,10 @@ class Events:
         message = _message(type, timestamp, metadata, location, project)
         self._broadcast(type, message | {"node": member}, clients_only=True, author=author)
 
+    def message(self, type: str, metadata: Any) -> dict[str, Any]:
+        """Return an event of this member that is meant for a single listener."""
+        return _message(type, datetime.now(UTC), metadata, self.location(), "")
+
     def _publish(self, type: str, metadata: Any, project: str = DEFAULT_PROJECT, author: str = "") -> None:
         self._broadcast(type, _message(type, datetime.now(UTC), metadata, self.location(), project), author=author)
 

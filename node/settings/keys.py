@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import urlsplit
 
-from lxdnode.drivers.config import Key, Table, accepts, boolean, is_true, parse_integer
+from lxdnode.drivers.config import Key, Table, accepts, between, boolean, is_true, parse_integer
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.storage.keys import check_expiry
@@ -53,6 +53,7 @@ def _minutes(value: str) -> None:
         raise ValueError("the number of minutes must not be negative")
 
 
+LOGIN_EXPIRY = "core.ui_login_hours"
 HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watchdog_device"
 MIN_HEALING_THRESHOLD = 5
 
@@ -286,6 +287,13 @@ SERVER_KEYS = Table(
             doc="Hardware watchdog, such as /dev/watchdog, that resets the host if it cannot fence its containers",
         ),
         Key(
+            LOGIN_EXPIRY,
+            between("number of hours", 1, 24 * 365),
+            "24",
+            live=True,
+            doc="Hours for which a new login to the web UI is valid",
+        ),
+        Key(
             "core.debug_address",
             live=True,
             member=True,
@@ -462,6 +470,7 @@ EXTRA_KEYS = frozenset(
     {
         "cluster.max_standby",
         HEALING_THRESHOLD,
+        LOGIN_EXPIRY,
         IMAGE_COPIES,
         JOIN_TOKEN_EXPIRY,
         DEFAULT_ARCHITECTURE,

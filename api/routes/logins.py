@@ -1,0 +1,127 @@
+"""The endpoints for browser logins, and for the caller's own identity."""
+
+import time
+from datetime import datetime
+
+import msgspec
+from cryptography import x509
+from quart.wrappers import Response
+
+from lxdnode.api.permissions import Permission
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import empty, sync
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.auth import logins
+from lxdnode.node.auth.records import Login
+from lxdnode.node.auth.trust import is_revoked
+from lxdnode.node.errors import Forbidden
+from lxdnode.node.settings.keys import LOGIN_EXPIRY
+from lxdnode.node.timeutil import to_datetime
+
+blueprint = ApiBlueprint("logins", __name__, needs_project=False)
+
+
+class Identity(msgspec.Struct):
+    """The caller: its name in the history, and whether it has full access."""
+
+    author: str
+    admin: bool
+
+
+class LoginInfo(msgspec.Struct):
+    """A browser login. Until it is `redeemed`, it is an unused link, and `expires_at` is that link's expiry."""
+
+    id: str
+    author: str
+    redeemed: bool
+    created_at: datetime
+    expires_at: datetime
+
+
+class LoginLink(msgspec.Struct):
+    """A new login link. `path` is to be appended to the address of any member."""
+
+    id: str
+    token: str
+    path: str
+    expires_at: datetime
+
+
+class RedeemPost(msgspec.Struct):
+    """Request to use a login link."""
+
+    token: str = ""
+
+
+class Session(msgspec.Struct):
+    """A browser's session. Requests send `Authorization: Bearer SECRET`.
+
+    A websocket can instead offer the subprotocols `lxd-node` and `bearer.SECRET`.
+    """
+
+    secret: str
+    expires_at: datetime
+
+
+@blueprint.api_route("GET", "/1.0/identity", permission=Permission.CLIENT, response=Identity)
+async def show_identity(request: ApiRequest) -> Response:
+    """Get the caller's identity."""
+    return sync(Identity(request.caller.author, request.caller.is_admin))
+
+
+@blueprint.api_route("GET", "/1.0/logins", permission=Permission.CLIENT, response=list[LoginInfo])
+async def list_logins(request: ApiRequest) -> Response:
+    """List the browser logins. A restricted client gets only its own."""
+    visible = sorted(logins.visible(await request.view(), request.caller).items(), key=lambda pair: pair[1].created_at)
+    return sync([_render(id, login) if request.recursion else f"/1.0/logins/{id}" for id, login in visible])
+
+
+def _render(id: str, login: Login) -> LoginInfo:
+    return LoginInfo(id, login.author, login.is_redeemed, to_datetime(login.created_at), to_datetime(login.expires_at))
+
+
+@blueprint.api_route("POST", "/1.0/logins", permission=Permission.CLIENT, response=LoginLink)
+async def create_login(request: ApiRequest) -> Response:
+    """Create a single-use link that logs a browser in to the web UI with the caller's rights."""
+    token, until = logins.new_secret(), _session_limit(request)
+    login = await request.transact(lambda tx: logins.create(tx, request.caller, token, until))
+    return sync(LoginLink(logins.id_of(token), token, f"/ui/#login={token}", to_datetime(login.expires_at)))
+
+
+def _session_limit(request: ApiRequest) -> float:
+    """Return the Unix time at which a new login ends. It must not outlast the credentials that requested it."""
+    caller, settings = request.caller, request.node.settings
+    until = time.time() + 3600 * settings.number(LOGIN_EXPIRY)
+    if caller.login:
+        return min(until, time.time() + settings.number("candid.expiry"))
+    if caller.peer.certificate:
+        return min(until, x509.load_der_x509_certificate(caller.peer.certificate).not_valid_after_utc.timestamp())
+    return until
+
+
+@blueprint.api_route(
+    "POST", "/1.0/logins/redeem", permission=Permission.CLIENT, allow_untrusted=True, body=RedeemPost, response=Session
+)
+async def redeem_login(request: ApiRequest) -> Response:
+    """Exchange the token of a login link for a session. This works once, and only for this server's own pages."""
+    token, view = (await request.json(RedeemPost)).token, await request.view()
+    login = logins.find(view, token, is_redeemed=False)
+    if (
+        "origin" in request.headers
+        or login is None
+        or is_revoked(view, login.author, login.candid_revision, frozenset())
+    ):
+        raise Forbidden(logins.INVALID_LINK)
+    secret = logins.new_secret(logins.id_of(token))
+    redeemed = await request.node.store.transact(
+        lambda tx: logins.redeem(tx, token, secret), requestor=login.author, request=request.description
+    )
+    return sync(Session(secret, to_datetime(redeemed.expires_at)))
+
+
+@blueprint.api_route("DELETE", "/1.0/logins/<id>", permission=Permission.CLIENT)
+async def revoke_login(request: ApiRequest) -> Response:
+    """Revoke a login or an unused link, and close its connections. The ID `current` is the caller's own session."""
+    id = request.caller.session if request.arguments["id"] == "current" else request.arguments["id"]
+    await request.transact(lambda tx: logins.revoke(tx, request.caller, id))
+    return empty()
