@@ -19,6 +19,7 @@ from lxdnode.api.auth import RequestLimiter, Slot, identify
 from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
+from lxdnode.node.history.queries import ENTRY_ID
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.members.db import destination_filter, resolve_target
 from lxdnode.node.projects.records import effective_project, get_project, with_project
@@ -38,6 +39,9 @@ MAX_FIELDS, MAX_VALUE_LENGTH = 100, 4096
 """Maximum number of form or query parameters, and maximum length of one value (which may be a path)."""
 BAD_PERCENT_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 """Matches a percent sign that is not a valid escape. Python would accept these, at half a microsecond each."""
+
+REVERT_HEADER = "x-lxd-node-reverts"
+"""Header with the ID of the history entry that a request reverts."""
 
 _INCUS_HEADERS = {
     f"x-incus-{name}": f"x-lxd-{name}"
@@ -326,6 +330,12 @@ class ApiRequest:
     def description(self) -> str:
         """The request's method, path and project, as recorded in the history and the log."""
         return f"{self.method} {with_project(self.path, self.project)}"
+
+    @property
+    def reverts(self) -> str:
+        """The ID of the history entry that this request of an administrator reverts, or ""."""
+        id = self.headers.get(REVERT_HEADER, "")
+        return id if id and self.caller.is_admin and ENTRY_ID.fullmatch(id) else ""
 
     @property
     def transaction(self) -> str | None:

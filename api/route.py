@@ -12,6 +12,7 @@ from lxdnode.api import request_events, responses
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import CONTAINERS, INSTANCES, ApiRequest, current_request
 from lxdnode.node.store.lifecycle_events import attribute_to
+from lxdnode.node.store.store import reverting
 from lxdnode.node.trio_util import unwrap_exception_groups
 
 METHODS = ("GET", "PUT", "POST", "DELETE", "PATCH")
@@ -34,7 +35,8 @@ class Route:
         allow_if: Returns whether an untrusted client may call it anyway, because it presents a valid secret.
         websocket: The handler gets a websocket in `request.socket`.
         long_running: The handler may wait indefinitely. It takes no concurrency slot and is cancelled on disconnect.
-        needs_slot: The request counts against the concurrency limit. Disable this only if the handler never waits.
+        needs_slot: The request counts against the concurrency limit. Disable this only if the handler never waits, or
+            if it makes subrequests.
         target: Supports `?target=MEMBER`.
         needs_project: The project in `?project` must exist. Clients send it with every request.
         idempotent: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
@@ -112,6 +114,7 @@ class ApiBlueprint(Blueprint):
             with unwrap_exception_groups():
                 request = current_request(websocket=route.websocket)
                 attribute_to(request.caller.author, request.caller.requestor)
+                reverting.set((request.caller.author, request.reverts))
                 response = await _run_handler(route, request)
                 if event is not None and response is not None and response.status_code < 400:
                     await request_events.publish(event, request)

@@ -142,7 +142,7 @@ def _schema_name(schema: dict[str, Any]) -> str:
     if "enum" in schema:
         return _code(schema["enum"])
     if "items" in schema:
-        return f"list of {_schema_name(schema['items'])}"
+        return f"list of {_schema_name(schema['items'] or schema['prefixItems'][0])}"
     if "additionalProperties" in schema:
         return f"map of {_schema_name(schema['additionalProperties'])}"
     return str(schema.get("type", "any"))

@@ -8,6 +8,7 @@ from lxdnode.api.routes import (
     cluster_groups,
     events,
     failover,
+    history,
     image_aliases,
     images,
     instance_backups,
@@ -76,6 +77,7 @@ BLUEPRINTS = (
     internal_orphans.blueprint,
     operations.blueprint,
     events.blueprint,
+    history.blueprint,
     internal_history.blueprint,
 )
 

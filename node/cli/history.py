@@ -3,7 +3,7 @@
 import difflib
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import click
 import yaml
@@ -45,10 +45,11 @@ def history_options(command: F) -> F:
     return command
 
 
-@click.command()
+@click.group(invoke_without_command=True)
 @directory_option
 @history_options
-def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> None:
+@click.pass_context
+def history(context: click.Context, /, directory: str | None, style: str, diff: bool, **wanted: Any) -> None:
     """Show the history of changes to the cluster: what changed, when, and who requested it.
 
     Examples:
@@ -59,9 +60,26 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
 
         lxd-node history --since 0 --object /1.0/profiles/web --format json
     """
+    if context.invoked_subcommand:
+        context.obj = directory
+        return
     client = Client(state_directory(directory))
     rows = collect(lambda values: client.request("GET", f"/internal/history?{urlencode(values)}"), wanted)
     print_history(rows, style, diff)
+
+
+@history.command()
+@directory_option
+@click.argument("id")
+@click.pass_obj
+def revert(outer_directory: str | None, /, directory: str | None, id: str) -> None:
+    """Revert the configuration change that has ID in the INDEX column of the history.
+
+    Only the values that it changed are set back. This is refused if one of them has changed again.
+    """
+    client = Client(state_directory(directory or outer_directory))
+    client.request("POST", f"/1.0/history/{quote(id, safe='')}/revert")
+    click.echo(f"Reverted change {id}")
 
 
 def collect(fetch_page: Callable[[dict[str, str]], Any], wanted: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -106,7 +124,12 @@ def _table_row(row: dict[str, Any]) -> dict[str, Any]:
     if "gap" in row:
         return {"index": row["gap"][0], "request": _gap_message(row)}
     kind, _colon, name = row["author"].partition(":")
-    return {**row, "time": row["at"][:19], "author": f"{kind}:{name[:12]}" if name else kind}
+    return {
+        **row,
+        "index": row.get("id", row["index"]),
+        "time": row["at"][:19],
+        "author": f"{kind}:{name[:12]}" if name else kind,
+    }
 
 
 def _gap_message(row: dict[str, Any]) -> str:
@@ -117,7 +140,7 @@ def _gap_message(row: dict[str, Any]) -> str:
 def _format_diff(row: dict[str, Any]) -> str:
     if "gap" in row:
         return f"{_gap_message(row)}\n"
-    lines = [f"{row['index']}  {row['at']}  {row['author']}  member {row['member']}", row["request"]]
+    lines = [f"{row.get('id', row['index'])}  {row['at']}  {row['author']}  member {row['member']}", row["request"]]
     for change in row["changes"]:
         lines += [f"  {change['key']}", *(f"    {line}" for line in _difference(change["before"], change["after"]))]
     lines += [f"  {event['action']} {event['source']}" for event in row["events"]]

@@ -9,13 +9,15 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node.errors import NodeError
-from lxdnode.node.history.queries import find, parse_query
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.history import readable
+from lxdnode.node.history.queries import QueryResult, find, find_transaction, parse_query
 from lxdnode.node.members.db import members
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
+from lxdnode.raft.fsm.transaction import Transaction
 from lxdnode.raft.fsm.watch import Change, Reset
 from lxdnode.raft.history import files as history_files
 from lxdnode.raft.history.files import Chunk
@@ -98,17 +100,36 @@ class History:
             page_items = None
         return page_items or [Gap(after, raft.state.index)]
 
-    async def find(self, values: dict[str, str]) -> msgspec.Raw:
+    async def find(self, values: dict[str, str], *, is_readable: bool = False) -> msgspec.Raw:
         """Run a history query given as URL parameters, and return the result as encoded JSON.
 
-        Entries older than `cluster.history_days` are omitted.
+        Entries older than `cluster.history_days` are omitted. With `is_readable`, they have names instead of IDs.
 
         Raises:
             Invalid: A parameter is malformed.
         """
-        query = parse_query(values, self._store.view())
+        view = self._store.view()
+        query = parse_query(values, view)
         query = replace(query, since_at=max(query.since_at, self._oldest()))
-        return await self._store.log.history.read(lambda disk: msgspec.Raw(msgspec.json.encode(find(disk, query))))
+
+        def run(disk: Disk) -> msgspec.Raw:
+            result = find(disk, query)
+            if is_readable:
+                result = QueryResult([readable.rewrite(view, entry) for entry in result.entries], result.gaps)
+            return msgspec.Raw(msgspec.json.encode(result))
+
+        return await self._store.log.history.read(run)
+
+    async def transaction(self, id: str) -> tuple[Transaction, tuple[bytes | None, ...]]:
+        """Return the transaction of a history entry, and the values that its writes replaced.
+
+        Raises:
+            NotFound: This member's history has no such entry.
+        """
+        entry = await self._store.log.history.read(lambda disk: find_transaction(disk, id))
+        if entry is None or entry[0].at < self._oldest():
+            raise NotFound('it is not in the history. See "lxd-node history"')
+        return entry
 
     async def chunks(self, after: int, until: int) -> bytes:
         """Return the first page of encoded history in the index range (`after`, `until`], for a peer's backfill."""

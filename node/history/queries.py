@@ -5,16 +5,26 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from typing import Any
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
 from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
+from lxdnode.node.history.edits import edits_of
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.projects.records import ALLOCATION_LOCKS, project_of_url, with_project
+from lxdnode.node.projects.records import (
+    ALLOCATION_LOCKS,
+    IMAGES_FEATURE,
+    PROFILES_FEATURE,
+    VOLUMES_FEATURE,
+    effective_project,
+    project_of_url,
+    with_project,
+)
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.storage.records import Volume, name_index
@@ -31,13 +41,23 @@ MAX_SHOWN_BYTES = 16 * 1024
 """For records larger than this many bytes, the history shows only the size."""
 MAX_ENTRIES = 1000
 """Maximum number of history entries in one response."""
+ENTRY_ID = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
+"""The ID of an entry: its log index, followed by its place unless that is 0."""
 _DIGITS = 18
+_FEATURES = {
+    "/1.0/images/": IMAGES_FEATURE,
+    "/1.0/profiles/": PROFILES_FEATURE,
+    "/1.0/storage-pools/[^/]+/volumes/custom/": VOLUMES_FEATURE,
+}
+"""The project feature without which an object belongs to the default project, by the start of its URL."""
+_GLOBAL = re.compile(r"/1\.0/((projects|networks|network-acls|certificates|cluster)/.*|storage-pools/[^/]+)")
 _NAME_KINDS = {
     "containers/([^/]+)": "container",
     "containers/([^/]+)/snapshots/([^/]+)": "snapshot",
     "profiles/([^/]+)": "profile",
     "projects/([^/]+)": "project",
     "networks/([^/]+)": "network",
+    "network-acls/([^/]+)": "network_acl",
     "storage-pools/([^/]+)": "pool",
     "cluster/members/([^/]+)": "member",
     "images/aliases/(.+)": "image_alias",
@@ -57,9 +77,11 @@ class Entry(msgspec.Struct, frozen=True):
     """One committed transaction in the history, with the records it wrote and the lifecycle events it emitted.
 
     `index` is its Raft log index, and `place` is its position among the transactions at that index. `at` is an RFC 3339
-    time, `author` is the requestor, and `member` is the member that received the request.
+    time, `author` is the requestor, and `member` is the member that received the request. `revertible` says that
+    it is a configuration change, though a later change may still prevent its revert.
     """
 
+    id: str
     index: int
     place: int
     at: str
@@ -68,6 +90,7 @@ class Entry(msgspec.Struct, frozen=True):
     request: str
     changes: list[RecordChange]
     events: list[dict[str, Any]]
+    revertible: bool
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -116,8 +139,10 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
     until, until_at = _parse_bound("until", values.get("until", ""))
     url = values.get("object", "")
     path = _canonical(url.partition("?")[0].rstrip("/"))
-    project = DEFAULT_PROJECT if path.startswith("/1.0/projects/") else project_of_url(url)
+    project, target = _owner(view, path, project_of_url(url)), dict(parse_qsl(url.partition("?")[2])).get("target", "")
     object, names = with_project(path, project), _names_of(path, view)
+    if "/volumes/custom/" in path and (own := _names_on(view, names, target, project)):
+        object, names = url, own  # No event has this URL, which excludes other members' volumes of the same name.
     limit = values.get("limit", "") or str(MAX_ENTRIES)
     if not limit.isdecimal() or not 0 < int(limit) <= MAX_ENTRIES:
         raise Invalid(f"limit '{limit}' is not a number from 1 to {MAX_ENTRIES}")
@@ -133,6 +158,20 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
         frozenset(filter(None, (view.find(*name, project) for name in names))),
         frozenset((NAMES.name, names_group(kind, project), name) for kind, name in names),
     )
+
+
+def _owner(view: View, path: str, project: str) -> str:
+    """Return the project that holds the object which `project` sees at a path."""
+    feature = next((feature for start, feature in _FEATURES.items() if re.match(start, path)), None)
+    if feature:
+        return effective_project(view, project, feature)
+    return DEFAULT_PROJECT if _GLOBAL.fullmatch(path) else project
+
+
+def _names_on(view: View, names: set[tuple[str, str]], member: str, project: str) -> set[tuple[str, str]]:
+    """Return those names of volumes that exist on the named member."""
+    number = view.find("member", member)
+    return {name for name in names if name[0].endswith(f":{number}") and view.find(*name, project)}
 
 
 def _parse_bound(name: str, text: str) -> tuple[int | None, float | None]:
@@ -170,6 +209,16 @@ def find(disk: Disk, query: HistoryQuery, more: Sequence[list[Chunk]] = ()) -> Q
     gaps = [(begin, seen[0].after)] if seen and query.forward else []
     gaps += [(first.index, other.after) for first, other in pairwise(seen)]
     return QueryResult(rows, [(max(a, begin), b) for a, b in gaps if a < b and b > begin and a < end])
+
+
+def find_transaction(disk: Disk, id: str) -> tuple[Transaction, tuple[bytes | None, ...]] | None:
+    """Return the transaction of the entry with an ID and the values that it replaced, or None."""
+    if (match := ENTRY_ID.fullmatch(id)) is None:
+        return None
+    index, place = int(match[1]), int(match[2] or 0)
+    chunks = chain.from_iterable(history_files.read_oldest_first(disk, index - 1))
+    entry = next((entry for chunk in chunks for entry in chunk.entries if entry.index >= index), None)
+    return next(islice(entry.transactions(), place, None), None) if entry and entry.index == index else None
 
 
 def _first(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
@@ -262,10 +311,12 @@ def _names_of(url: str, view: View) -> set[tuple[str, str]]:
     """Return the (kind, name) pairs under which the database knows the object at a URL."""
     for pattern, kind in _NAME_KINDS.items():
         if match := re.fullmatch(f"/1.0/{pattern}", url):
-            return {(kind, "/".join(match.groups()))}
+            return {(kind, unquote("/".join(match.groups())))}
     match = re.fullmatch("/1.0/storage-pools/([^/]+)/volumes/custom/([^/]+)", url)
-    if match and (pool := view.find("pool", match[1])):  # Each member can have a volume of this name.
-        volumes = (Volume(name=match[2], member=member.number, kind="custom") for _, member in view.all(MEMBERS))
+    if match and (pool := view.find("pool", unquote(match[1]))):  # Each member can have a volume of this name.
+        volumes = (
+            Volume(name=unquote(match[2]), member=member.number, kind="custom") for _, member in view.all(MEMBERS)
+        )
         return {(name_index(pool, volume), volume.name) for volume in volumes}
     return set()
 
@@ -274,9 +325,10 @@ def _key(write: Any) -> str:
     return f"{write.table}/{write.group}/{write.name}"
 
 
-def render(index: int, position: int, transaction: Transaction, before: Iterable[bytes | None]) -> Entry:
+def render(index: int, position: int, transaction: Transaction, before: Sequence[bytes | None]) -> Entry:
     """Render a committed transaction as a history entry."""
     return Entry(
+        f"{index}.{position}" if position else str(index),
         index,
         position,
         datetime.fromtimestamp(transaction.at, UTC).isoformat(),
@@ -293,7 +345,15 @@ def render(index: int, position: int, transaction: Transaction, before: Iterable
             if write.table not in (COMMIT_MARKERS.name, ALLOCATION_LOCKS.name)
         ],
         [{"action": event.action, "source": event.source, "context": event.context} for event in transaction.events],
+        _is_revertible(transaction, before),
     )
+
+
+def _is_revertible(transaction: Transaction, before: Sequence[bytes | None]) -> bool:
+    try:
+        return bool(edits_of(transaction, before))
+    except Invalid:
+        return False
 
 
 def _display_value(write: Any, value: bytes | None) -> Any:

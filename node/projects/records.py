@@ -33,7 +33,7 @@ SCHEMA_VERSION = 2
 IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE = "features.images", "features.profiles", "features.storage.volumes"
 NETWORKS_FEATURE = "features.networks"
 
-_UNEDITED_DEFAULT = Project(
+UNEDITED_DEFAULT = Project(
     name=DEFAULT_PROJECT,
     description="Default LXD project",
     config=dict.fromkeys((IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE), "true"),
@@ -48,7 +48,7 @@ def project_id(view: View, name: str) -> str | None:
 
 def names_of_ids(view: View, ids: Iterable[str]) -> list[str]:
     """Return the sorted current names of the projects with these IDs, omitting those that have been deleted."""
-    projects = (_UNEDITED_DEFAULT if id == DEFAULT_PROJECT else view.get(PROJECTS, id) for id in ids)
+    projects = (UNEDITED_DEFAULT if id == DEFAULT_PROJECT else view.get(PROJECTS, id) for id in ids)
     return sorted(project.name for project in projects if project is not None)
 
 
@@ -60,7 +60,7 @@ def named_since(view: View, name: str) -> int:
 def find_project(view: View, name: str) -> Project | None:
     """Return the project with this name, or None."""
     id = project_id(view, name)
-    return None if id is None else view.get(PROJECTS, id) or _UNEDITED_DEFAULT
+    return None if id is None else view.get(PROJECTS, id) or UNEDITED_DEFAULT
 
 
 def get_project(view: View, name: str) -> Project:

@@ -78,6 +78,8 @@ in_doubt: ContextVar[Callable[[Unavailable], None]] = ContextVar("in_doubt", def
 """Callback that tells the current task's client that a transaction's outcome is still unknown. The task then continues
 without the client.
 """
+reverting: ContextVar[tuple[str, str]] = ContextVar("reverting", default=("", ""))
+"""The requestor that the current task works for, and the ID of the history entry that it reverts or ""."""
 
 
 class Store:
@@ -217,6 +219,9 @@ class Store:
 
     def _build(self, tx: Tx, requestor: str, request: str, id: str | None) -> Transaction:
         """Build the Raft transaction for `tx`, with its lifecycle events and their origin."""
+        author, reverted = reverting.get()
+        if reverted and author == requestor:
+            request = f"{request} (revert of {reverted})"
         change = tx.transaction(requestor, request, self.member, id)
         events = (*lifecycle_events.derive(tx), *change.events)
         if not events:

@@ -30,6 +30,7 @@ _CONFINED = re.compile(r"^(jail|root|files|state|templates)\.")
 _TARBALL = "the tarball itself"
 _OWN = "a file that the daemon has made, where no container comes"
 ALLOWED_CALLS = {
+    "api/routes/ui.py: trio.Path(file).read_bytes": "the built web UI, which is part of the installation",
     "api/forward.py: links.open": "a connection",
     "api/permissions.py: shutil.disk_usage": "free space of the state directory",
     "api/routes/instance_exec.py: path.read_bytes": _OWN,

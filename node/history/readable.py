@@ -1,0 +1,95 @@
+"""Rewrite history entries for administrators: names instead of IDs, no index records, and a summary of the request."""
+
+import re
+from typing import Any
+from urllib.parse import unquote
+
+import msgspec
+
+from lxdnode.node.history.edits import describe, name_of
+from lxdnode.node.history.queries import Entry, RecordChange
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import PROJECTS, project_of_url
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.store.tables import CLAIMS, DEFAULT_PROJECT, NAMES, REFS, View
+
+_INDEXES = tuple(f"{table.name}/" for table in (NAMES, REFS, CLAIMS))
+_REVERT = re.compile(r" \(revert of [0-9.]+\)$")
+_COLLECTIONS = re.compile(
+    r"^/1\.0(/cluster/\w+|/images/aliases|/[\w-]+)?/?|(?<=/)(snapshots|backups|volumes/custom|forwards)/"
+)
+"""Matches the parts of an object's URL that are not names."""
+
+
+def rewrite(view: View, entry: Entry) -> Entry:
+    """Return an entry in its readable form. Objects that have been deleted since may keep their IDs."""
+    changes = [change for change in entry.changes if not change.key.startswith(_INDEXES)]
+    revert = _REVERT.search(entry.request)
+    return msgspec.structs.replace(
+        entry,
+        request=_summary(view, entry, changes) + (revert[0] if revert else ""),
+        changes=[
+            RecordChange(_label(view, change), _with_names(view, change.before), _with_names(view, change.after))
+            for change in changes
+        ],
+    )
+
+
+def _summary(view: View, entry: Entry, changes: list[RecordChange]) -> str:
+    subject = next(filter(None, (_subject(view, change) for change in changes)), "")
+    if entry.revertible:
+        return f"Updated {subject}"
+    actions = [event["action"] for event in entry.events]
+    if actions in (["network-updated"], ["storage-pool-updated"]):  # The change itself is an earlier entry.
+        return f"Finished updating {subject}"
+    if actions:
+        return _event(entry.events[0]) + (f", and {len(actions) - 1} more" if actions[1:] else "")
+    request = _REVERT.sub("", entry.request)
+    is_named = not subject or subject.split()[-1] in request.split()
+    return request[:1].upper() + request[1:] + ("" if is_named else f" ({subject})")
+
+
+def _event(event: dict[str, Any]) -> str:
+    """Describe a lifecycle event, for example as `Created instance snapshot web/monday`."""
+    noun, _, verb = event["action"].rpartition("-")
+    path, project = event["source"].partition("?")[0], project_of_url(event["source"])
+    name = re.sub(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", r"\1", unquote(_COLLECTIONS.sub("", path)))
+    place = "" if project == DEFAULT_PROJECT or noun == "project" else f" in project {project}"
+    return f"{verb.capitalize()} {noun.replace('-', ' ')} {name}".rstrip() + place
+
+
+def _subject(view: View, change: RecordChange) -> str | None:
+    """Return the type and name of the object that a record belongs to, or None if it is not known."""
+    table, group, id = change.key.split("/", 2)
+    record = next((side for side in (change.after, change.before) if isinstance(side, dict)), {})
+    if table == STATUS.name:
+        return f"instance {name_of(view, CONTAINERS.name, id) or id}"
+    if table in (SNAPSHOTS.name, BACKUPS.name):
+        return f"{table.removesuffix('s')} {name_of(view, CONTAINERS.name, group) or group}/{record.get('name', id)}"
+    if table == MEMBERS.name:
+        return f"cluster member {record.get('name', id)}"
+    return describe(view, (table, group, id), record or {"name": name_of(view, table, id)})
+
+
+def _label(view: View, change: RecordChange) -> str:
+    table, _group, id = change.key.split("/", 2)
+    if table == SETTINGS.name:
+        return f"setting {id}"
+    subject = _subject(view, change) or change.key
+    return f"state of {subject}" if table == STATUS.name else subject
+
+
+def _with_names(view: View, record: Any) -> Any:
+    if not isinstance(record, dict):
+        return record
+    named = dict(record)
+    for table in (PROFILES.name, PROJECTS.name):  # Lists of IDs are named after their table.
+        if isinstance(record.get(table), list):
+            named[table] = [name_of(view, table, id) or id for id in record[table]]
+    if isinstance(record.get("member"), int):
+        named["member"] = name_of(view, MEMBERS.name, str(record["member"])) or record["member"]
+    if isinstance(record.get("parts"), dict):
+        named["parts"] = {name_of(view, MEMBERS.name, id) or id: part for id, part in record["parts"].items()}
+    return named
