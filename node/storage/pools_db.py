@@ -91,6 +91,13 @@ def replace(
         raise Invalid(
             "Only node-specific config keys can be changed with a target: omit --target to change the other keys"
         )
+    if pool.phase == "defined" and member is not None and str(member) in pool.parts and description == pool.description:
+        # Nothing exists yet, so any key may change.
+        member_config.pop("volatile.initial_source", None)
+        corrected = with_defaults(msgspec.structs.replace(pool, config=member_config))
+        check(corrected)
+        definition_db.set_member_config(NOUN, tx, id, member, corrected.config)
+        return False
     changed = {key for key in old.keys() | new.keys() if old.get(key, "") != new.get(key, "")}
     _check_change(pool, old, {key: new.get(key, "") for key in changed})
     needs_apply = any(not key.startswith("user.") for key in changed)

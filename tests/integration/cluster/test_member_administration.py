@@ -204,6 +204,14 @@ def test_move_does_not_leave_a_volume_behind(api: Daemon) -> None:
     api.delete(f"{volumes}/custom/data")
 
 
+def test_source_of_pending_pool_can_be_corrected(api: Daemon) -> None:
+    api.lxc("storage", "create", "pending", "dir", "source=/typo", "--target", "m1")
+    api.lxc("storage", "set", "pending", "source=/srv/pool", "--target", "m1")
+    config = api.get("/1.0/storage-pools/pending?target=m1")["config"]
+    assert config == {"source": "/srv/pool", "volatile.initial_source": "/srv/pool"}
+    api.delete("/1.0/storage-pools/pending")
+
+
 def test_witness_has_no_workloads_pools_or_networks(servers: Cluster, api: Daemon, image: bytes) -> None:
     witness = servers[4]
     assert witness.get("/1.0")["environment"]["driver"] == ""
