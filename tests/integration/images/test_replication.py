@@ -38,6 +38,15 @@ def test_number_of_copies_follows_the_key(cluster: Cluster) -> None:
         wait_for_copies(cluster, fingerprint, 0)
 
 
+def test_copies_are_spread_over_failure_domains(cluster: Cluster) -> None:
+    cluster[1].patch("/1.0/cluster/members/m3", {"failure_domain": "annex"})
+    for seed in range(10, 14):  # Among equal members, the choice depends on the fingerprint.
+        fingerprint = import_image(cluster[1], seed, "2")
+        wait_for_copies(cluster, fingerprint, 2)
+        assert holders(cluster, fingerprint) == [cluster[1], cluster[3]]
+        cluster[1].delete(f"{IMAGES}/{fingerprint}")
+
+
 @pytest.mark.slow
 def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     def warnings() -> list[str]:
