@@ -71,8 +71,10 @@ def validate_and_expand(
 
 
 def _check_network_type(view: View, name: str, nic: Device) -> None:
-    """Raise NodeError if a NIC has a key that has no effect with the type of its managed network."""
+    """Raise NodeError if a NIC's managed network is pending, or if a key has no effect with the network's type."""
     network = find_network(view, nic.get("network", ""))
+    if network and network.phase == "defined":
+        raise NodeError(f'Device validation failed for "{name}": Specified network is not fully created')
     if network and (message := network_type_error(nic, network.type)):
         raise NodeError(f'Device validation failed for "{name}": {message}')
 

@@ -212,6 +212,13 @@ def test_source_of_pending_pool_can_be_corrected(api: Daemon) -> None:
     api.delete("/1.0/storage-pools/pending")
 
 
+def test_container_cannot_use_pending_network(api: Daemon) -> None:
+    api.post("/1.0/networks?target=m1", {"name": "pending"})
+    with pytest.raises(ApiError, match="network is not fully created"):
+        place(api, "a", "target=m1", devices={"eth0": {"type": "nic", "network": "pending"}})
+    api.delete("/1.0/networks/pending")
+
+
 def test_witness_has_no_workloads_pools_or_networks(servers: Cluster, api: Daemon, image: bytes) -> None:
     witness = servers[4]
     assert witness.get("/1.0")["environment"]["driver"] == ""

@@ -38,10 +38,10 @@ class Database(ContainerDatabase):
 
         def prepare(tx: Tx) -> None:
             tx.level = SCHEMA_VERSION
-            tx.put(NETWORKS, "n1", Network(name="lxdbr0"))
+            tx.put(NETWORKS, "n1", Network(name="lxdbr0", phase="created"))
             tx.register_name(NETWORKS.kind, "lxdbr0", "n1")
             for kind in ("macvlan", "physical"):
-                tx.put(NETWORKS, kind, Network(name=kind, type=kind))
+                tx.put(NETWORKS, kind, Network(name=kind, type=kind, phase="created"))
                 tx.register_name(NETWORKS.kind, kind, kind)
             project_db.create(tx, "p", "", config)
             profile_db.replace(tx, "p", "default", "", {}, ROOT)
