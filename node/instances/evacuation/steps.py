@@ -11,6 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances.backups.db import list_backups
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves.manager import Moves
@@ -93,6 +94,8 @@ class EvacuationSteps:
         stop = partial(self._stop, id, request.member, requestor)
         async with self._node.locks.hold(id, "move"):
             intents.current(self._node, id)
+            if backups := ", ".join(one.name for _id, one in list_backups(self._node.store.view(), id)):
+                raise NodeError(f"It has backups, which a move would delete. Download and delete them first: {backups}")
             live, instance = self._runner.live(id), self._get(id)
             if live is None and policy.should_run(instance):
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))

@@ -103,6 +103,9 @@ def test_container_that_cannot_start_elsewhere_keeps_running(cluster: Cluster, m
         "Evacuated",
         {"picky": (True, "Running"), "idle": (False, "Stopped")},
     )
+    members.api.post(f"{INSTANCES}/picky/backups", {"name": "b0"})
+    with pytest.raises(ApiError, match="It has backups, which a move would delete.*: b0"):
+        members.change("evacuate")
     members.change("evacuate", mode="stop")
     assert members.states()["picky"] == (True, "Stopped")
 
