@@ -10,9 +10,9 @@ import fcntl
 import os
 import secrets
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
+
+from lxdnode.drivers.linux.directories import open_directory
 
 _QUOTACTL_FD = 443
 _GET_STATE, _GET_QUOTA, _SET_QUOTA, _PROJECTS = 0x5805, 0x800007, 0x800008, 2
@@ -29,7 +29,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def is_enforced(path: Path) -> bool:
     """Return whether the file system of a directory enforces project quotas. False if it does not exist."""
     try:
-        with _opened(path) as directory:
+        with open_directory(path) as directory:
             state = _quotactl(directory, _GET_STATE, 0, bytes(_STATE_SIZE))
     except OSError:
         return False
@@ -38,7 +38,7 @@ def is_enforced(path: Path) -> bool:
 
 def assign(path: Path) -> None:
     """Give an empty directory a project of its own."""
-    with _opened(path) as directory:
+    with open_directory(path) as directory:
         while any(_quota(directory, project := 2**20 + secrets.randbelow(2**30))[:6]):
             continue
         flags, extent_size, extents, _old, cow_extent_size = _attributes(directory)
@@ -48,7 +48,7 @@ def assign(path: Path) -> None:
 
 def set_limit(path: Path, size: int) -> bool:
     """Limit a directory's project to `size` bytes, or to none if that is 0. Return False if it has no project."""
-    with _opened(path) as directory:
+    with open_directory(path) as directory:
         if project := _attributes(directory)[3]:
             _quotactl(directory, _SET_QUOTA, project, _QUOTA.pack(-(-size // 1024), *[0] * 7, _BLOCK_LIMITS))
     return bool(project)
@@ -56,7 +56,7 @@ def set_limit(path: Path, size: int) -> bool:
 
 def usage(path: Path) -> int | None:
     """Return the bytes that a directory's project uses, or None if it has no project."""
-    with _opened(path) as directory:
+    with open_directory(path) as directory:
         project = _attributes(directory)[3]
         return _quota(directory, project)[2] if project else None
 
@@ -80,12 +80,3 @@ def _quotactl(directory: int, command: int, project: int, data: bytes) -> bytes:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return buffer.raw
-
-
-@contextmanager
-def _opened(path: Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)

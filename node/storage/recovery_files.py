@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, is_directory
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.btrfs import subvolumes
@@ -127,7 +128,7 @@ def _convert_volume_snapshots(mount_point: Path, pool: Pool, parent: Path) -> No
 
 def _make_writable(path: Path) -> None:
     if subvolumes.is_subvolume(path):
-        with subvolumes.opened(path) as subvolume:
+        with open_directory(path) as subvolume:
             subvolumes.set_read_only(subvolume, False)
 
 

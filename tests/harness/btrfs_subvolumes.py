@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 
 NESTED = {"rootfs/a": "writable", "rootfs/a/x-y/b": "read-only", "rootfs/a/x-y/b/c": "writable"}
@@ -31,5 +32,5 @@ def subvolume_layout(volume: Path) -> dict[str, str]:
 def _kind(path: Path) -> str:
     if path.stat().st_dev == path.parent.stat().st_dev:
         return "directory"
-    with subvolumes.opened(path) as descriptor:
+    with open_directory(path) as descriptor:
         return "read-only" if subvolumes.is_read_only(descriptor) else "writable"

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import inode_flags
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.storage.btrfs import subvolumes
-from lxdnode.drivers.storage.btrfs.subvolumes import open_by_id, opened, wrap_errors
+from lxdnode.drivers.storage.btrfs.subvolumes import open_by_id, wrap_errors
 
 MAX_NESTED = 256
 """Maximum nested subvolumes to preserve per volume. Each takes a btrfs transaction while the container is frozen."""
@@ -50,7 +51,7 @@ def find(volume: Path) -> dict[NestedSubvolume, int]:
     Raises:
         DriverError: They cannot be listed, or are too many or too deep.
     """
-    with wrap_errors(f"Failed to list the btrfs subvolumes in {volume}"), opened(volume) as top:
+    with wrap_errors(f"Failed to list the btrfs subvolumes in {volume}"), open_directory(volume) as top:
         numbers = list(islice(subvolumes.nested_ids(top), MAX_NESTED + 1))
         if len(numbers) > MAX_NESTED:
             raise DriverError(f"More than {MAX_NESTED} btrfs subvolumes are nested in {volume}")
@@ -113,7 +114,7 @@ def _insert(volume: Path, parts: Mapping[NestedSubvolume, int], *, expect_placeh
         expect_placeholder: Require each target to be the empty directory that btrfs leaves in a snapshot in place of a
             nested subvolume.
     """
-    with wrap_errors(f"Failed to insert a nested btrfs subvolume into {volume}"), opened(volume) as top:
+    with wrap_errors(f"Failed to insert a nested btrfs subvolume into {volume}"), open_directory(volume) as top:
         subvolumes.set_read_only(top, False)
         for nested, number in parts.items():
             with _parent_of(volume, nested) as (directory, name), open_by_id(top, number) as source:
@@ -143,13 +144,13 @@ def extract_nested(volume: Path, destination: Callable[[NestedSubvolume], Path])
 
 def subvolume_ids(path: Path) -> list[int]:
     """Return the IDs of all subvolumes under a directory, without limit. Empty on other file systems."""
-    with wrap_errors(f"Failed to list the btrfs subvolumes in {path}"), opened(path) as top:
+    with wrap_errors(f"Failed to list the btrfs subvolumes in {path}"), open_directory(path) as top:
         return list(subvolumes.nested_ids(top))
 
 
 def read_only_ids(path: Path) -> list[int]:
     """Return the IDs of the read-only subvolumes under a directory, including the directory itself."""
-    with wrap_errors(f"Failed to list the btrfs subvolumes in {path}"), opened(path) as top:
+    with wrap_errors(f"Failed to list the btrfs subvolumes in {path}"), open_directory(path) as top:
         return [
             number
             for number, subvolume in _open_each(top, _ids_including_self(path, top))
@@ -160,7 +161,10 @@ def read_only_ids(path: Path) -> list[int]:
 def set_read_only(path: Path, wanted: Collection[int], value: bool) -> None:
     """Set the read-only flag of the subvolumes at or under a directory whose IDs are in `wanted`."""
     if chosen := set(wanted):
-        with wrap_errors(f"Failed to change the read-only flag of the btrfs subvolumes in {path}"), opened(path) as top:
+        with (
+            wrap_errors(f"Failed to change the read-only flag of the btrfs subvolumes in {path}"),
+            open_directory(path) as top,
+        ):
             for _number, subvolume in _open_each(top, chosen.intersection(_ids_including_self(path, top))):
                 subvolumes.set_read_only(subvolume, value)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.command import run
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, subvolumes
 
@@ -55,7 +56,7 @@ def delete_stale_qgroups(path: Path) -> None:
     directory = _qgroups_directory(path)
     ids = [int(qgroup.name.removeprefix("1_")) for qgroup in directory.glob("1_*")]
     if ours := [id - _QGROUP_OFFSET for id in ids if _QGROUP_OFFSET <= id < _QGROUP_OFFSET + (1 << 40)]:
-        with subvolumes.wrap_errors(f"Failed to clean up the btrfs quotas in {path}"), subvolumes.opened(path) as top:
+        with subvolumes.wrap_errors(f"Failed to clean up the btrfs quotas in {path}"), open_directory(path) as top:
             for number in ours:
                 if not (directory / f"0_{number}").exists():
                     with suppress(OSError):  # The kernel has not yet freed one of its member subvolumes.
@@ -73,7 +74,7 @@ def rescan_after_snapshot(path: Path) -> None:
     if _read(_qgroups_directory(path) / "inconsistent") and _has_group(path, subvolumes.identify(path).number):
         with (
             subvolumes.wrap_errors(f"Failed to rescan the btrfs quotas of the file system that contains {path}"),
-            subvolumes.opened(path.parent) as directory,
+            open_directory(path.parent) as directory,
         ):
             _start_fresh_rescan(directory)
 
@@ -86,7 +87,7 @@ def resume(path: Path) -> None:
     if _read(_qgroups_directory(path) / "inconsistent"):
         with (
             subvolumes.wrap_errors(f"Failed to rescan the btrfs quotas in {path}"),
-            subvolumes.opened(path) as directory,
+            open_directory(path) as directory,
         ):
             _rescan(directory)
 
@@ -102,7 +103,7 @@ def _group_nested(path: Path, number: int) -> bool:
         return _has_group(path, number)
     with (
         subvolumes.wrap_errors(f"Failed to apply the quota to the subvolumes in {path}"),
-        subvolumes.opened(path.parent) as directory,
+        open_directory(path.parent) as directory,
     ):
         fcntl.ioctl(directory, _WAIT)
         if _assign(directory, [number, *inner], _LEVEL + _QGROUP_OFFSET + number):

@@ -18,6 +18,7 @@ from uuid import UUID
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import inode_flags
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage.base import is_directory
 
 _CREATE, _DESTROY, _SNAPSHOT, _SET_FLAGS = 0x5000940E, 0x5000940F, 0x50009417, 0x4008941A
@@ -67,13 +68,13 @@ class Identity(NamedTuple):
 
 def identify(path: Path) -> Identity:
     """Return the IDs of the subvolume that contains a directory."""
-    with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), open_directory(path) as descriptor:
         return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
 
 
 def file_system(path: Path) -> str:
     """Return the UUID of the btrfs file system that contains a directory."""
-    with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), open_directory(path) as descriptor:
         [fsid] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _FS_INFO, bytes(_FILE_SYSTEM.size)))
     return str(UUID(bytes=fsid))
 
@@ -107,20 +108,20 @@ def birth_time(path: Path) -> tuple[int, int]:
 
 def has_nested(path: Path) -> bool:
     """Return whether a subvolume contains nested subvolumes, which container root may have created."""
-    with wrap_errors(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), open_directory(path) as descriptor:
         return next(_children(descriptor), None) is not None
 
 
 def create(path: Path) -> None:
     """Create an empty btrfs subvolume."""
-    with wrap_errors(f"Failed to create btrfs subvolume {path}"), opened(path.parent) as parent:
+    with wrap_errors(f"Failed to create btrfs subvolume {path}"), open_directory(path.parent) as parent:
         _ioctl(parent, _CREATE, _VOL_ARGS.pack(0, os.fsencode(path.name)))
 
 
 def snapshot(source: Path, target: Path) -> None:
     """Snapshot a btrfs subvolume, without its nested subvolumes."""
     errors = wrap_errors(f"Failed to create btrfs subvolume {target}")
-    with errors, opened(source) as descriptor, opened(target.parent) as parent:
+    with errors, open_directory(source) as descriptor, open_directory(target.parent) as parent:
         snapshot_at(descriptor, parent, target.name)
 
 
@@ -131,7 +132,7 @@ def snapshot_at(subvolume: int, directory: int, name: str) -> None:
 
 def make_read_only(path: Path) -> None:
     """Make the btrfs subvolume at a path read-only."""
-    with wrap_errors(f"Failed to make btrfs subvolume {path} read-only"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to make btrfs subvolume {path} read-only"), open_directory(path) as descriptor:
         set_read_only(descriptor, True)
 
 
@@ -139,7 +140,7 @@ def mark_received(path: Path) -> None:
     """Mark a sent read-only subvolume as received, because `btrfs receive` accepts only those as parents."""
     own = identify(path)
     if not any(own.received):
-        with wrap_errors(f"Failed to mark btrfs subvolume {path} as received"), opened(path) as descriptor:
+        with wrap_errors(f"Failed to mark btrfs subvolume {path} as received"), open_directory(path) as descriptor:
             set_read_only(descriptor, False)
             fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(own.uuid, own.changed))
         make_read_only(path)
@@ -153,21 +154,21 @@ def rename(path: Path, new: Path) -> None:
 
 def sync(path: Path) -> None:
     """Flush the btrfs file system that contains a path to disk."""
-    with wrap_errors(f"Failed to sync btrfs subvolume {path}"), opened(path) as descriptor:
+    with wrap_errors(f"Failed to sync btrfs subvolume {path}"), open_directory(path) as descriptor:
         fcntl.ioctl(descriptor, _SYNC)
 
 
 def delete(path: Path) -> None:
     """Delete a btrfs subvolume and all subvolumes nested in it."""
     delete_below(path)
-    with wrap_errors(f"Failed to delete btrfs subvolume {path}"), opened(path.parent) as parent:
+    with wrap_errors(f"Failed to delete btrfs subvolume {path}"), open_directory(path.parent) as parent:
         inode_flags.clear(path)
         _ioctl(parent, _DESTROY, _VOL_ARGS.pack(0, os.fsencode(path.name)))
 
 
 def delete_below(path: Path) -> None:
     """Delete all subvolumes under a directory, at any depth. Does nothing on other file systems."""
-    with wrap_errors(f"Failed to delete the btrfs subvolumes in {path}"), opened(path) as top:
+    with wrap_errors(f"Failed to delete the btrfs subvolumes in {path}"), open_directory(path) as top:
         subvolume_ids = list(nested_ids(top))
         _make_writable(top, subvolume_ids)
         for number in reversed(subvolume_ids):
@@ -282,16 +283,6 @@ def _describe(subvolume: int) -> tuple[int, bytes, int, int]:
 
 def _ioctl(parent: int, request: int, arguments: bytes) -> None:
     fcntl.ioctl(parent, request, bytearray(arguments))  # `fcntl.ioctl` limits immutable buffers to 1024 bytes.
-
-
-@contextmanager
-def opened(path: Path) -> Iterator[int]:
-    """Yield a descriptor of a volume's top directory or of a directory of volumes, without following a symlink."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 @contextmanager

@@ -22,7 +22,7 @@ PACKAGES = (
     "api",
 )
 _BY_PATH = re.compile(
-    r"(^|\.)(open|open_file|read_text|read_bytes|write_text|write_bytes|walk|fwalk|truncate)$"
+    r"(^|\.)(open|open_directory|open_file|read_text|read_bytes|write_text|write_bytes|walk|fwalk|truncate)$"
     r"|^run$|^command\.run|^(subprocess|shutil)\.(?!which)|(run|open)_process$"
 )
 _CONFINED = re.compile(r"^(jail|root|files|state|templates)\.")
@@ -51,7 +51,9 @@ ALLOWED_CALLS = {
     "drivers/storage/btrfs/quotas.py: run": "the top of a volume",
     "drivers/storage/btrfs/streams.py: command.run": "the top of a subvolume, of which the kernel makes a stream",
     "drivers/storage/btrfs/streams.py: command.running": "the same",
-    "drivers/storage/btrfs/subvolumes.py: os.open": "the top of a volume, and what holds volumes",
+    "drivers/storage/btrfs/nesting.py: open_directory": "the top of a volume",
+    "drivers/storage/btrfs/quotas.py: open_directory": "the top of a volume, and what holds volumes",
+    "drivers/storage/btrfs/subvolumes.py: open_directory": "the top of a volume, and what holds volumes",
     "drivers/storage/ceph/cli.py: run": "images of a Ceph cluster",
     "drivers/storage/ceph/devices.py: (entry / name).read_text": "the kernel's list of devices",
     "drivers/storage/ceph/devices.py: os.open": "a block device",
@@ -96,6 +98,7 @@ ALLOWED_CALLS = {
     "node/storage/optimized_transfer.py: (path / BACKUP_YAML).write_bytes": "a new file, where nobody else writes",
     "node/storage/recovery_files.py: open": "a new file, where nobody else writes",
     "node/storage/recovery_files.py: os.open": "the same",
+    "node/storage/recovery_files.py: open_directory": "the top of a volume",
     "node/storage/recovery_files.py: path.open": "a regular file outside the root file system, which no container sees",
     "node/images/http_bodies.py: trio.open_file": _TARBALL,
     "node/images/files.py: os.open": _TARBALL,
