@@ -61,6 +61,8 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
             ports.disable_ra_and_redirects(name)
         if is_set(config, "ipv6.address"):
             _prepare_ipv6(name)
+        elif not config.get("bridge.external_interfaces"):
+            ports.disable_ipv6(name)
         ipr.link("set", index=index, state="up")
         _ensure_tunnels(ipr, name, index, config, mtu)
         _ensure_ports(ipr, name, config)

@@ -162,6 +162,11 @@ def disable_ra_and_redirects(interface: str) -> None:
     _write_sysctls(_RA_AND_REDIRECT_SYSCTLS, interface, "0")
 
 
+def disable_ipv6(interface: str) -> None:
+    """Disable IPv6 on an interface, so that containers cannot reach the host at its link-local address."""
+    _write_sysctls(["ipv6/conf/{}/disable_ipv6"], interface, "1")
+
+
 def drop_link_local(port: str) -> None:
     """Drop frames that arrive on a bridge port for the link-local addresses 01:80:c2:00:00:00 to 0f.
 

@@ -106,6 +106,10 @@ def test_update_applies_live_and_failed_update_is_rolled_back(server: Daemon) ->
     server.put(url, {"config": {"ipv4.address": "10.78.1.1/24"}})
     assert addresses(server, "br3") == {"10.78.1.1/24"}
     assert server.get(url)["description"] == ""
+    for address, is_disabled in (("fd78::1/64", "0"), ("none", "1")):
+        server.patch(url, {"config": {"ipv6.address": address}})
+        assert inside(server, "cat", "/proc/sys/net/ipv6/conf/br3/disable_ipv6").strip() == is_disabled
+    assert "inet6" not in inside(server, "ip", "address", "show", "br3"), "the link-local address is gone too"
     server.delete(url)
 
 
