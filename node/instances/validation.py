@@ -12,7 +12,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
-from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
@@ -165,8 +165,8 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
     With a bad address, the NIC would get no address or a random one.
 
     Raises:
-        NodeError: A network does not exist, or an address is outside its subnet or is used by another NIC of the
-            container.
+        NodeError: A network does not exist, an IP filter has no address, or an address is outside its subnet or is
+            used by another NIC of the container.
     """
     for name, device in devices.items():
         if (
@@ -178,6 +178,8 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
                 f'Invalid devices: Device validation failed for "{name}": Failed to load network "{network}": Network '
                 "not found. For an unmanaged interface, set nictype and parent instead"
             )
+        if device != old.get(name) and (key := _missing_filter_address(view, device)):
+            raise NodeError(f'Invalid devices: Device validation failed for "{name}": {missing_address_error(key)}')
     given = [(nic["parent"], nic[key]) for _, nic, key in _static_addresses(devices)]
     for name, nic, key in _static_addresses(
         {name: device for name, device in devices.items() if device != old.get(name)}
@@ -187,6 +189,13 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
             message = f'IP address "{nic[key]}" already defined on another NIC'
         if message:
             raise NodeError(f'Invalid devices: Device validation failed for "{name}": {message}')
+
+
+def _missing_filter_address(view: View, device: Device) -> str:
+    """Return the address key that an IP filter on an unmanaged bridge needs and lacks, or ""."""
+    if device["type"] != "nic" or device.get("nictype") != "bridged" or find_bridge(view, device["parent"]):
+        return ""
+    return next((key for key, switch in IP_FILTERS.items() if is_true(device.get(switch)) and not device.get(key)), "")
 
 
 def check_start(view: View, instance: Expanded) -> None:

@@ -81,11 +81,13 @@ def _allowed_address(context: DeviceContext, key: str) -> str:
     if not is_true(context.entry.get(IP_FILTERS[key])):
         return ""
     if not context.entry.get(key):
-        raise DriverError(
-            f'Failed start validation for device "{context.name}": IPv{key[3]} filtering requires a manually specified '
-            f"{key} when using an unmanaged parent bridge"
-        )
+        raise DriverError(f'Failed start validation for device "{context.name}": {missing_address_error(key)}')
     return context.entry[key]
+
+
+def missing_address_error(key: str) -> str:
+    """Return LXD's error for an IP filter on an unmanaged bridge whose address `key` is not set."""
+    return f"IPv{key[3]} filtering requires a manually specified {key} when using an unmanaged parent bridge"
 
 
 def _routed(context: DeviceContext, family: str) -> list[str]:

@@ -222,9 +222,9 @@ def test_filters_apply_before_first_frame_at_start_and_hotplug(guest: Daemon) ->
 def test_unmanaged_bridge_needs_static_address(guest: Daemon) -> None:
     run(*host_of(guest).enter, "ip", "link", "add", "unmanaged", "up", "type", "bridge")
     nic = {"type": "nic", "nictype": "bridged", "parent": "unmanaged", "security.ipv4_filtering": "true"}
-    guest.lxc("start", "guest")
-    with pytest.raises(ApiError, match="IPv4 filtering requires a manually specified ipv4.address"):
+    with pytest.raises(ApiError, match="^Invalid devices: .*IPv4 filtering requires a manually specified ipv4.address"):
         guest.patch(URL, {"devices": {"eth1": nic}})
+    guest.lxc("start", "guest")
     guest.patch(URL, {"devices": {"eth1": nic | {"ipv4.address": "192.0.2.7"}}})
     assert "ip saddr 192.0.2.7 accept" in run(*host_of(guest).enter, "nft", "list", "ruleset", "bridge")
     run(*host_of(guest).enter, "ip", "link", "del", "unmanaged")
