@@ -38,7 +38,7 @@ def find(view: View, container: str, name: str) -> tuple[str, Backup]:
     for id, backup in list_backups(view, container):
         if backup.name == name:
             return id, backup
-    raise NotFound(f"Backup '{name}' not found")
+    raise NotFound("Load backup from database: Instance backup not found")  # LXD's text.
 
 
 def unfinished(view: View, member: int) -> Iterator[tuple[str, str]]:

@@ -241,10 +241,10 @@ S, B = f"{C}/off/snapshots", f"{C}/off/backups"
     ErrorCase("POST", B, {"name": "b0"}, OP, "backup 'off/b0' already exists"),
     ErrorCase("POST", B, {"name": "b1", "expiry": "soon"}, 400, "..."),
     *(
-        ErrorCase(method, f"{B}/nobody", {"name": "x"}, 404, "Backup 'nobody' not found")
+        ErrorCase(method, f"{B}/nobody", {"name": "x"}, 404, "Load backup from database: Instance backup not found")
         for method in ("GET", "POST", "DELETE")
     ),
-    ErrorCase("GET", f"{B}/nobody/export", None, 404, "Backup 'nobody' not found"),
+    ErrorCase("GET", f"{B}/nobody/export", None, 404, "Load backup from database: Instance backup not found"),
     ErrorCase("POST", f"{B}/b0", {"name": "a/b"}, 400, "Backup names may not contain slashes"),
     *(ErrorCase("POST", f"{B}/b0", {"name": name}, 400, f"Invalid backup name: {name!r}") for name in ("", "..")),
     ErrorCase("POST", f"{B}/b0", {"name": "b0"}, OP, "backup 'off/b0' already exists"),

@@ -191,8 +191,8 @@ def test_list_rename_and_delete_backups(server: Daemon, name: str) -> None:
         ("POST", here, {"name": "other"}, f"backup '{name}/other' already exists"),
         ("POST", f"{here}/other", {"name": "a/b"}, "Backup names may not contain slashes"),
         ("POST", f"{here}/other", {"name": "backup4"}, f"backup '{name}/backup4' already exists"),
-        ("GET", f"{here}/nobody", None, "Backup 'nobody' not found"),
-        ("DELETE", f"{here}/nobody", None, "Backup 'nobody' not found"),
+        ("GET", f"{here}/nobody", None, "Load backup from database: Instance backup not found"),
+        ("DELETE", f"{here}/nobody", None, "Load backup from database: Instance backup not found"),
     ]:
         with pytest.raises(ApiError) as refusal:
             server.call(method, path, body)
