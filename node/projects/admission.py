@@ -137,6 +137,7 @@ class _Admission:
         profiles = [profile for profile_id in snapshot.profiles if (profile := self._tx.get(PROFILES, profile_id))]
         config, devices = overlay(profiles, _without_volatile(snapshot.config), snapshot.devices)
         self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', config, devices)
+        restrictions.check_action(self._tx, project.name, restrictions.SNAPSHOTS)
 
     def _check_volume(self, pool_id: str, id: str) -> None:
         old, new = self._before.get(VOLUMES, id, pool_id), self._tx.get(VOLUMES, id, pool_id)

@@ -12,6 +12,7 @@ import msgspec
 from lxdnode.drivers.storage.block_volume_files import size_of
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.node.projects import restrictions
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
 from lxdnode.node.store import lifecycle_events
@@ -71,8 +72,11 @@ def reserve(tx: Tx, volume: str, snapshots: Mapping[str, VolumeSnapshot]) -> Non
 
     Raises:
         NotFound: The volume no longer exists.
+        Forbidden: The volume's project blocks snapshots. Temporary ones, which have no name, are always allowed.
     """
-    volumes_db.locate(tx, volume)
+    project = volumes_db.locate(tx, volume)[1].project
+    if any(snapshot.name for snapshot in snapshots.values()):
+        restrictions.check_action(tx, project, restrictions.SNAPSHOTS)
     for id, snapshot in snapshots.items():
         tx.put(VOLUME_SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="pending"), volume)
 

@@ -21,7 +21,6 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.local_state import LocalState, log_recovery_errors
-from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.pools import Pools, apply_size
@@ -116,7 +115,6 @@ class VolumeSnapshots:
         async with self.locked(id, "snapshot") as (driver, volume), Rollback() as undo:
             view, fresh = self._node.store.view(), str(uuid.uuid4())
             name = name or await _next_name(view, id, volume)
-            restrictions.check_action(view, volume.project, restrictions.SNAPSHOTS)
             snapshots_db.check_name_available(view, id, name)
             undo.add("remove the snapshot", self.delete_incomplete, id)
             await self.reserve(id, {fresh: _snapshot_of(volume, name, expires_at)}, requestor)

@@ -123,6 +123,26 @@ def test_snapshots_and_backups_must_be_allowed(server: Daemon, projects: None, f
         configure(server, {f"restricted.{kind}": ""})
 
 
+def test_blocked_snapshots_cannot_be_copied_or_imported(server: Daemon, projects: None, tmp_path: Path) -> None:
+    create(server, "free", "c1")
+    for command in (
+        "snapshot c1",
+        f"export c1 {tmp_path}/c1.tar --compression none",
+        "storage volume create default data",
+        "storage volume snapshot default data",
+        f"storage volume export default data {tmp_path}/data.tar --compression none",
+    ):
+        lxc(server, "free", command)
+    imports = (f"import {tmp_path}/c1.tar c2", f"storage volume import default {tmp_path}/data.tar")
+    for project, command in (("free", "copy c1 c1 --target-project p"), *(("p", command) for command in imports)):
+        with pytest.raises(AssertionError, match='restricted.snapshots is "block"'):
+            lxc(server, project, command)
+    lxc(server, "free", "copy c1 c1 --target-project p --instance-only")
+    configure(server, {"restricted.snapshots": "allow"})
+    for command in imports:
+        lxc(server, "p", command)
+
+
 @pytest.mark.extension("projects_networks_restricted_access")
 def test_project_sees_and_uses_only_its_networks(server: Daemon, projects: None) -> None:
     server.post("/1.0/networks", {"name": "other", "config": {"ipv4.address": "none", "ipv6.address": "none"}})
