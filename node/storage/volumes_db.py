@@ -192,13 +192,15 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
     The on-disk ID map keys are kept if omitted, because the files would otherwise be shifted twice.
 
     Raises:
-        Invalid: A key is invalid.
+        Invalid: A key is invalid, or schedules snapshots of a volume that the daemon uses.
         NodeError: A key cannot be changed.
     """
     pool_id, record = pool
     volume = get(tx, pool_id, id)
     new = {key: volume.config[key] for key in keys.IDMAP_KEYS if key in volume.config} | without_empty(config)
     _check_change(volume.keys_of(record.driver), volume, new)
+    if new.get("snapshots.schedule") not in (None, volume.config.get("snapshots.schedule")):
+        check_not_reserved(volume)
     changed = msgspec.structs.replace(volume, description=description, config=new)
     if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running_containers(tx, record.name, volume))):
         raise NodeError(f"Cannot modify shifting with running instances using the volume: stop {names}")

@@ -25,7 +25,12 @@ def test_images_and_backups_move_to_volumes_and_back(server: Daemon, fingerprint
     check_usable("before")
     for name in ("images", "backups"):
         server.post(VOLUMES, {"name": name})
-    for value, message in (("default", "<pool>/<volume>"), ("default/missing", "no custom volume")):
+    server.post(VOLUMES, {"name": "timed", "config": {"snapshots.schedule": "@yearly"}})
+    for value, message in (
+        ("default", "<pool>/<volume>"),
+        ("default/missing", "no custom volume"),
+        ("default/timed", "has a snapshots.schedule"),
+    ):
         with pytest.raises(ApiError, match=message):
             server.patch("/1.0", {"config": {"storage.images_volume": value}})
     settings = {"storage.images_volume": "default/images", "storage.backups_volume": "default/backups"}
@@ -37,6 +42,7 @@ def test_images_and_backups_move_to_volumes_and_back(server: Daemon, fingerprint
     for command in (
         *(f"{verb} default backups" for verb in ("delete", "snapshot", "export")),
         "rename default backups other",
+        "set default backups snapshots.schedule=@daily",
         "attach default backups during /mnt",
         "copy default/backups default/other",
     ):
@@ -50,7 +56,7 @@ def test_images_and_backups_move_to_volumes_and_back(server: Daemon, fingerprint
     server.lxc("delete", "unpacked")
     server.patch("/1.0", {"config": dict.fromkeys(settings, "")})
     assert files("images") == files("backups") == []
-    for name in ("images", "backups"):
+    for name in ("images", "backups", "timed"):
         server.delete(f"{VOLUMES}/{name}")
     check_usable("after")
 
