@@ -3,6 +3,7 @@
 An export always holds plain files, so that any pool can import it.
 """
 
+import math
 import time
 import uuid
 from collections.abc import AsyncIterator, Mapping
@@ -21,6 +22,7 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.reconcile.deadlines import scan_when_due
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volume_backup_format, volume_backups_db, volumes_db
 from lxdnode.node.storage.optimized_transfer import BACKEND, OptimizedTransfer
@@ -40,8 +42,6 @@ from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent, Volume
 from lxdnode.node.storage.volume_migrations import TRANSFER_QUOTA_FACTOR, drop_unsupported_keys, validated_snapshots
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.raft.node import RaftNode
-
-_EXPIRY_INTERVAL = 60.0
 
 
 class VolumeBackups:
@@ -105,8 +105,9 @@ class VolumeBackups:
     async def delete(self, volume_id: str, id: str, requestor: str) -> None:
         """Delete a backup's file and record."""
         mark_deleting = partial(volume_backups_db.update, volume=volume_id, id=id, phase="deleting")
-        await self._node.store.transact(mark_deleting, requestor=requestor, request="delete volume backup")
-        await self._remove(volume_id, id)
+        async with self._node.locks.hold(id, "delete"):
+            await self._node.store.transact(mark_deleting, requestor=requestor, request="delete volume backup")
+            await self._remove(volume_id, id)
 
     async def _remove(self, volume_id: str, id: str) -> None:
         await trio.Path(self.path(id)).unlink(missing_ok=True)
@@ -114,22 +115,30 @@ class VolumeBackups:
         await self._node.delete_records(delete, "delete record of volume backup")
 
     async def expire(self, raft: RaftNode) -> None:
-        """Periodically delete the backups that have expired or were left incomplete by a crash, until cancelled."""
+        """Delete backups when they expire, and those that a crash has left incomplete, until cancelled."""
         await self._node.ready.wait()
-        while True:
-            view = self._node.store.view()
-            for volume_id in sorted(view.state.groups(VOLUME_BACKUPS.name)):
-                for id, _backup in view.all(VOLUME_BACKUPS, volume_id):
-                    if self._is_due(volume_id, id):
-                        with log_recovery_errors(backup=id):
-                            await self._remove(volume_id, id)
-            await trio.sleep(_EXPIRY_INTERVAL)
+        await scan_when_due(raft, [VOLUME_BACKUPS.name], self._remove_due)
 
-    def _is_due(self, volume_id: str, id: str) -> bool:
+    async def _remove_due(self) -> float:
+        """Delete the expired and the abandoned backups, and return the Unix time when the next one expires."""
+        view, earliest = self._node.store.view(), math.inf
+        for volume_id in sorted(view.state.groups(VOLUME_BACKUPS.name)):
+            for id, _backup in view.all(VOLUME_BACKUPS, volume_id):
+                if (due := self._due_time(volume_id, id)) > time.time():
+                    earliest = min(earliest, due)
+                    continue
+                with log_recovery_errors(backup=id):
+                    await self._remove(volume_id, id)
+        return earliest
+
+    def _due_time(self, volume_id: str, id: str) -> float:
+        """Return the Unix time at which this member must delete a backup, or infinity."""
         backup = self._node.store.view().get(VOLUME_BACKUPS, id, volume_id)
-        if backup is None or backup.member != self._node.member or self._node.locks.holder(volume_id):
-            return False
-        return backup.phase != "created" or 0 < backup.expires_at <= time.time()
+        if backup is None or backup.member != self._node.member:
+            return math.inf
+        if backup.phase == "created":
+            return backup.expires_at if backup.expires_at > 0 else math.inf
+        return math.inf if self._node.locks.holder(volume_id) or self._node.locks.holder(id) else 0
 
     async def prepare_import(
         self, tarball: Path, pool: str, project: str, name: str, requestor: str

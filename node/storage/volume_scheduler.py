@@ -8,11 +8,12 @@ import time
 
 import msgspec
 import structlog
-import trio
 
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.errors import error_message
 from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import PROJECTS
+from lxdnode.node.reconcile.deadlines import scan_when_due
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume
@@ -22,8 +23,6 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 CURSORS = "volume-schedules"
 """Kind of local state, keyed by volume ID."""
-_MIN_SCAN_INTERVAL, _MAX_SLEEP = 0.5, 60.0
-"""Seconds between scans. The maximum is also the retry interval, and bounds the effect of a change of the clock."""
 _CLOCK_ERROR = 86400.0
 """A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
 
@@ -45,14 +44,12 @@ class VolumeScheduler:
     async def run(self, log: RaftNode) -> None:
         """Take snapshots as they become due, until cancelled."""
         await self._node.ready.wait()
-        async with log.watch(VOLUMES.name) as changes:
-            while not self._node.shutdown.is_set():
-                with trio.move_on_after(min(max(await self._scan() - time.time(), 0), _MAX_SLEEP)):
-                    await anext(aiter(changes))
-                await trio.sleep(_MIN_SCAN_INTERVAL)
+        await scan_when_due(log, (VOLUMES.name, PROJECTS.name), self._scan)
 
     async def _scan(self) -> float:
         """Take the snapshots that are due, and return the Unix time when the next one is."""
+        if self._node.shutdown.is_set():
+            return math.inf
         view, earliest = self._node.store.view(), math.inf
         scheduled = {
             id: volume

@@ -3,6 +3,7 @@
 import os
 import shutil
 import tarfile
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import msgspec
@@ -74,6 +75,15 @@ def test_backups_are_renamed_and_deleted_with_their_volume(cluster: Cluster) -> 
     assert list((owner.directory / "backups").iterdir()) == []
 
 
+def test_backup_is_deleted_when_it_expires(cluster: Cluster) -> None:
+    client, backups = cluster[1], f"{VOLUMES}/brief/backups"
+    volume(cluster[2], "create", "default", "brief")
+    for name, seconds in (("later", 86400), ("soon", 1)):
+        client.post(backups, {"name": name, "expires_at": (datetime.now(UTC) + timedelta(seconds=seconds)).isoformat()})
+    within(30, "one backup has expired", lambda: client.get(backups) == [f"{backups}/later"])
+    volume(client, "delete", "default", "brief")
+
+
 def test_project_restricts_export_and_import(cluster: Cluster, tmp_path: Path) -> None:
     client, backup = cluster[1], str(tmp_path / "backup")
     client.lxc("project", "create", "small")
@@ -99,6 +109,9 @@ def test_snapshots_follow_schedule_and_pattern_of_pool(cluster: Cluster) -> None
     assert within(90, "the snapshot", lambda: client.get(f"{VOLUMES}/timed/snapshots")) == [
         f"{VOLUMES}/timed/snapshots/auto-0"
     ]
+    client.lxc("project", "set", "default", "restricted=true", "restricted.devices.nic=allow")
+    within(30, "the schedule is suspended", lambda: not (owner.directory / "notes" / CURSORS / id).exists())
+    client.lxc("project", "set", "default", "restricted=", "restricted.devices.nic=")
     with pytest.raises(AssertionError, match="@startup applies only to containers"):
         volume(client, "set", "default", "timed", "snapshots.schedule=@startup")
 
