@@ -96,10 +96,14 @@ def test_block_device_is_mounted_with_the_given_options(guest: Daemon, directory
 
 @pytest.mark.extension("storage_unmapped")
 def test_unmapped_volume_keeps_its_owners(guest: Daemon) -> None:
-    for name, unmapped in (("usual", "false"), ("unmapped", "true")):
-        guest.post(VOLUMES, {"name": name, "config": {"security.unmapped": unmapped}})
+    guest.post(VOLUMES, {"name": "unmapped", "config": {"security.unmapped": "true"}})
+    guest.lxc("storage", "set", "default", "volume.security.unmapped=true")
+    guest.post(VOLUMES, {"name": "inherited"})
+    guest.lxc("storage", "unset", "default", "volume.security.unmapped")
+    guest.post(VOLUMES, {"name": "usual"})
+    for name in ("usual", "unmapped", "inherited"):
         guest.patch(URL, {"devices": {name: {"type": "disk", "pool": "default", "source": name, "path": f"/{name}"}}})
-    assert shell(guest, "stat -c %u /usual /unmapped").split() == ["0", "65534"]
+    assert shell(guest, "stat -c %u /usual /unmapped /inherited").split() == ["0", "65534", "65534"]
     with pytest.raises(ApiError, match="mutually exclusive"):
         guest.patch(f"{VOLUMES}/unmapped", {"config": {"security.shifted": "true"}})
 

@@ -172,7 +172,13 @@ def test_gpu_is_selected_by_ids_or_pci_address(box: Box) -> None:
     card = CARDS[0]
     address, vendor = card.parents[1].name, (card.parents[1] / "vendor").read_text().strip().removeprefix("0x")
     assert box.output("ls /dev/dri") == ""
-    for choice in ({}, {"pci": address}, {"vendorid": vendor}, {"id": card.name.removeprefix("card")}):
+    for choice in (
+        {},
+        {"gputype": "physical"},
+        {"pci": address},
+        {"vendorid": vendor},
+        {"id": card.name.removeprefix("card")},
+    ):
         box.plug(card={"type": "gpu", "gid": "44", **choice})
         assert box.output(f"stat -c '%g %a %t' /dev/dri/{card.name}") == "44 660 e2", choice
         assert box.output(f"dd if=/dev/dri/{card.name} count=0 2>&1 && echo opened").endswith("opened")
