@@ -5,6 +5,7 @@ import sys
 import click
 
 from lxdnode.node.cli import recovery
+from lxdnode.node.cli.activation import activateifneeded
 from lxdnode.node.cli.certificates import certificate, cluster_certificate
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.cluster import cluster
@@ -35,7 +36,7 @@ def lxd_node() -> None:
 
 
 for command in (
-    *(daemon, init, waitready, shutdown, version, certificate),
+    *(daemon, init, waitready, shutdown, activateifneeded, version, certificate),
     *(cluster, history, store, doctor, adopt, forget, completion),
 ):
     lxd_node.add_command(command)

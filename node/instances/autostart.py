@@ -56,7 +56,7 @@ class Autostart:
             instance
             for instance in map(lifecycle.runner.reports.expand_with_pending, local)
             if lifecycle.runner.live(instance.id) is None
-            and _should_autostart(instance)
+            and should_autostart(instance)
             and instance.id not in self._queued
         ]
         self._queued.update(instance.id for instance in due)
@@ -74,7 +74,7 @@ class Autostart:
             now = self._containers.runner.reports.expand_with_pending(
                 instance.id
             )  # It may have changed while others started.
-            is_due = now.container.member == self._node.member and _should_autostart(now)
+            is_due = now.container.member == self._node.member and should_autostart(now)
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
                 await self._containers.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
@@ -162,7 +162,8 @@ def _int_config(instance: Expanded, key: str, default: int = 0) -> int:
     return parse_integer(text) if text else default
 
 
-def _should_autostart(instance: Expanded) -> bool:
+def should_autostart(instance: Expanded) -> bool:
+    """Return whether a container starts with the daemon."""
     wanted = instance.config.get("boot.autostart", "")
     if instance.container.phase != "created" or is_false(wanted):
         return False

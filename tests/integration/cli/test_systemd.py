@@ -89,6 +89,32 @@ def test_request_sent_before_the_start_is_served(servers: Cluster, notifications
     assert member.socket.stat().st_ino == inode
 
 
+def test_daemon_is_activated_only_if_it_has_work(servers: Cluster) -> None:
+    member = servers[1]
+
+    def decision() -> str:
+        return member.command("activateifneeded").stdout.decode()
+
+    assert "not needed" in decision()
+    member.start().wait_ready()
+    member.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
+    root = {"type": "disk", "path": "/", "pool": "default"}
+    member.post("/1.0/instances", {"name": "c1", "source": {"type": "none"}, "devices": {"root": root}})
+    assert "not needed" in decision()
+    volumes = "/1.0/storage-pools/default/volumes/custom"
+    member.post(volumes, {"name": "data", "config": {"snapshots.schedule": "@yearly"}})
+    assert "has scheduled volume snapshots" in decision()
+    member.patch("/1.0/instances/c1", {"config": {"boot.autostart": "true"}})
+    member.kill()
+    member.socket.unlink()
+    with socket.socket(socket.AF_UNIX) as listening:
+        listening.bind(str(member.socket))
+        listening.listen()
+        listening.setblocking(False)
+        assert "has auto-started instances" in decision()
+        listening.accept()[0].close()
+
+
 def test_member_without_quorum_is_ready_and_logs_with_priorities(
     servers: Cluster, notifications: socket.socket
 ) -> None:
