@@ -113,7 +113,7 @@ async def copy_changes(source: Path, target: Destination, *, limit: str = "") ->
 
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str) -> None:
-    options = (*_OPTIONS, comparison, _LIST_FIRST, "--bwlimit", limit or "0", *target.options)
+    options = (*_OPTIONS, comparison, _LIST_FIRST, "--bwlimit", limit or "0", *await target.options())
     argv = ("rsync", *options, "/source/", target.argument)
     reads, writes = {"/source": source}, {"/volume": target.volume}
     async with sandbox.running(*argv, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):

@@ -5,6 +5,7 @@ the container's volume when it is complete. Rejected: running rsync on the conta
 a mixture of two versions if it is interrupted.
 """
 
+import uuid
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -19,12 +20,14 @@ Transfer = Callable[[rsync.Destination], Awaitable[None]]
 """Callable that makes a destination identical to the source of a refresh, with one run of rsync."""
 _WORK = ".refresh"
 """Temporary directory in the container's volume, on a `dir` pool."""
+_REPLACED = ".replaced-"
+"""Prefix of the directories in a `dir` pool that `delete_replaced_files` deletes."""
 
 
 class Stage:
     """A stage that is a clone of the container's volume. Methods raise `DriverError`.
 
-    The caller must delete `volume` in the end, after calling `clean_up`.
+    The caller must delete `volume` in the end, after calling `clean_up`, and then call `delete_replaced_files`.
     """
 
     def __init__(self, driver: Driver, container: Volume, volume: Volume) -> None:
@@ -97,12 +100,21 @@ class _HardLinkStage(Stage):
 
     async def clean_up(self) -> None:
         await fsutil.remove(self._work)
-        await fsutil.remove(self._replaced)
+        if await trio.Path(self._replaced).exists():
+            await trio.to_thread.run_sync(
+                _rename, self._replaced, self._driver.mount_point / f"{_REPLACED}{uuid.uuid4()}"
+            )
 
 
 def stage_for(driver: Driver, container: Volume, volume: Volume) -> Stage:
     """Return the stage for refreshing the volume `container`, whose files are kept in the snapshot volume `volume`."""
     return (_HardLinkStage if driver.name == Dir.name else Stage)(driver, container, volume)
+
+
+async def delete_replaced_files(driver: Driver) -> None:
+    """Delete the trees that refreshes have replaced in a `dir` pool. No container has to wait for this."""
+    for path in await trio.Path(driver.mount_point).glob(f"{_REPLACED}*"):
+        await fsutil.remove(Path(path))
 
 
 def _replace(container: Path, stage: Path, replaced: Path) -> None:

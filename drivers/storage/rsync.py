@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Protocol
 
@@ -32,6 +33,10 @@ _FEATURES = {
 FEATURES = frozenset(_FEATURES)
 """Optional rsync features, on which both sides must agree. LXD knows only the first three. `checksum` compares all file
 contents when times are unreliable.
+"""
+_NO_PATH_CHECKS = "--insecure-links"
+"""Stops rsync 3.5 from checking each component of each path for symlinks, which triples the time of `--link-dest`. The
+sandbox already confines symlinks, as it must for earlier versions.
 """
 VANISHED = 24
 """rsync's exit code, on both sides, when source files vanished, as they do in a running container."""
@@ -61,10 +66,10 @@ class Destination:
     directory: str = ""
     bases: tuple[str, ...] = ()
 
-    @property
-    def options(self) -> list[str]:
-        """The options for the receiving rsync."""
-        return [f"--link-dest=/volume/{base}" for base in self.bases]
+    async def options(self) -> list[str]:
+        """Return the options for the receiving rsync."""
+        links = [f"--link-dest=/volume/{base}" for base in self.bases]
+        return [*links, _NO_PATH_CHECKS] if links and _NO_PATH_CHECKS in await trio.to_thread.run_sync(_help) else links
 
     @property
     def argument(self) -> str:
@@ -128,7 +133,7 @@ async def receive(
     target = Destination(target) if isinstance(target, Path) else target
     own = (EXACT_TIMES, "--no-inc-recursive") if list_first else (EXACT_TIMES,)
     async with sandbox.running(
-        *("rsync", *_RECEIVER, *own, *_options(features), *target.options, ".", target.argument),
+        *("rsync", *_RECEIVER, *own, *_options(features), *await target.options(), ".", target.argument),
         name=f"receiving {target.volume}",
         writes={"/volume": target.volume},
         allowed=(0, VANISHED),
@@ -137,6 +142,14 @@ async def receive(
     ) as process:
         assert process.stdin is not None and process.stdout is not None
         await _relay(process, process.stdin, process.stdout, connection)
+
+
+@cache
+def _help() -> str:
+    try:
+        return subprocess.run([f"{sandbox.PATH}/rsync", "--help"], capture_output=True, text=True, check=False).stdout
+    except OSError:  # Running it in the sandbox reports that it is missing.
+        return ""
 
 
 def _options(features: Collection[str]) -> list[str]:

@@ -81,6 +81,7 @@ class ContainerManager:
                 await takeover.report_stopped()
             await self._recover(nursery)
             nursery.start_soon(logs.expire_periodically, self._node)
+            nursery.start_soon(self.refreshes.delete_replaced_files)
             task_status.started()
             self.boot.may_start.set()
             await self.boot.start_containers(

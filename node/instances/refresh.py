@@ -13,14 +13,17 @@ from functools import partial
 from typing import Protocol
 
 import msgspec
+import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
-from lxdnode.drivers.storage.refresh import Stage, Transfer, stage_for
+from lxdnode.drivers.storage.dir.driver import Dir
+from lxdnode.drivers.storage.refresh import Stage, Transfer, delete_replaced_files, stage_for
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
@@ -38,6 +41,7 @@ from lxdnode.node.storage.import_checks import CheckpointValidator, trust_checkp
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.tables import Tx
 
+logger = structlog.get_logger(__name__)
 _DISK_IDMAP = "volatile.last_state.idmap"
 
 
@@ -65,6 +69,7 @@ class Refreshes:
         self._node = node
         self._storage = storage
         self._containers = containers
+        self._has_replaced_files = trio.Event()
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
         """Raise Invalid if the container to refresh or rebuild is running."""
@@ -242,6 +247,7 @@ class Refreshes:
         if intent.is_complete:  # The commit cannot be repeated without the stage.
             self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=False))
         await self._stage(intents.current(self._node, id), intent).clean_up()
+        self._has_replaced_files.set()
         forget = partial(self._node.delete_records, request="delete record of snapshot")
         for key in (*intent.gained, intent.stage):
             if (snapshot := self._node.store.view().get(SNAPSHOTS, key, id)) and snapshot.phase == "pending":
@@ -260,6 +266,19 @@ class Refreshes:
         for id in self._node.local_state.names(REFRESHES):
             with log_recovery_errors(container=id):
                 await self._finish(id, f"member:{self._node.member}")
+
+    async def delete_replaced_files(self) -> None:
+        """Delete the files that refreshes have replaced, also those of an earlier daemon process, until cancelled."""
+        while True:
+            self._has_replaced_files = trio.Event()
+            try:
+                for driver in self._storage.mounted_drivers():
+                    if driver.name == Dir.name:
+                        async with self._storage.mount_lock(driver.pool):
+                            await delete_replaced_files(driver)
+            except (DriverError, OSError) as error:  # The next refresh tries again.
+                logger.warning("failed to delete the files that a refresh has replaced", error=str(error))
+            await self._has_replaced_files.wait()
 
     def _stage(self, container: Container, intent: RefreshIntent) -> Stage:
         volume = Volume(Kind.CONTAINER, container.qualified_name, container.volume)

@@ -11,7 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.dir.driver import Dir
-from lxdnode.drivers.storage.refresh import stage_for
+from lxdnode.drivers.storage.refresh import delete_replaced_files, stage_for
 
 
 async def test_container_is_unchanged_until_repeatable_commit(tmp_path: Path) -> None:
@@ -41,6 +41,8 @@ async def test_container_is_unchanged_until_repeatable_commit(tmp_path: Path) ->
     assert (root / "same").stat().st_ino == inode
     await stage.clean_up()
     assert list(driver.path(stage.volume).parent.iterdir()) == []
+    await delete_replaced_files(driver)
+    assert sorted(path.name for path in driver.mount_point.iterdir()) == ["containers", "snapshots"]
 
 
 async def test_source_cannot_make_the_stage_a_symlink(tmp_path: Path) -> None:
@@ -52,7 +54,7 @@ async def test_source_cannot_make_the_stage_a_symlink(tmp_path: Path) -> None:
     (source / "link").symlink_to(await driver.create_volume(Volume(Kind.CONTAINER, "victim")))
 
     async def send_link(target: rsync.Destination) -> None:
-        argv = ("rsync", "-a", *target.options, "/source/link", target.argument)
+        argv = ("rsync", "-a", *await target.options(), "/source/link", target.argument)
         await sandbox.run(*argv, reads={"/source": source}, writes={"/volume": target.volume})
 
     stage = stage_for(driver, container, Volume(Kind.SNAPSHOT, "c/stage"))

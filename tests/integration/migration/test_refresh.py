@@ -54,6 +54,8 @@ def test_refresh_updates_files_and_snapshots(cluster: Cluster, source: str, memb
         assert transferred(cluster, "copy", source, copy, "--refresh") < 2 * MIB
         assert read(cluster[1], copy, "large") == read(cluster[1], source, "large")
         assert cluster[member].command("adopt", "--dry-run").stdout == b""
+        pool = cluster[member].mounted / "storage-pools/default"
+        within(30, "the replaced files are deleted", lambda: not any(pool.glob(".replaced-*")))
 
 
 @pytest.mark.slow
