@@ -41,7 +41,9 @@ def volumes() -> list[str]:
     return subprocess.check_output(["lvs", "--noheadings", "-o", "lv_name", GROUP], text=True).split()
 
 
-async def test_pool_deletion_keeps_foreign_logical_volumes(group: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("tag", ["adopted", "lxd-node:made"])
+async def test_pool_deletion_keeps_foreign_logical_volumes(group: str, tmp_path: Path, tag: str) -> None:
+    run("vgchange", "--addtag", tag, group)
     place = LvmBacking(tmp_path, "p1", {"source": group, "lvm.use_thinpool": "false"})
     await place.claim("")
     make("containers_c1", "containers_c1-s1", "database")

@@ -168,14 +168,17 @@ class LvmBacking:
             raise DriverError(f'Another pool has taken over volume group "{self.group.name}" from pool "{self._pool}"')
 
     async def release(self, thin_pool: str) -> None:
-        """Delete the volume group and its loop file, or only the pool's volumes if the group was adopted."""
+        """Delete the volume group and its loop file, or only the pool's volumes if the group was adopted or shared."""
         tags = await self.group.tags() or []
-        if self._tag in tags and _CREATED_TAG in tags:
+        names = await self.group.volumes() if tags else []
+        foreign = [name for name in names if name != thin_pool and volume_of(name) is None]
+        if self._tag in tags and _CREATED_TAG in tags and not foreign:
             await self.group.remove()
         elif self._tag in tags:
             await self._clear(thin_pool)
-            await self.group.tag(self._tag, remove=True)
-        await self._remove_file()
+            await self.group.replace_tags([self._tag, _CREATED_TAG], [])
+        if not foreign:
+            await self._remove_file()
 
     async def _clear(self, thin_pool: str) -> None:
         """Delete the pool's logical volumes, keeping foreign ones and the thin pool if they use it."""
