@@ -115,6 +115,7 @@ def finalize(resource_type: ResourceType[D], tx: Tx, id: str, reachable: Collect
     if not failed:
         tx.put(resource_type.table, id, msgspec.structs.replace(record, phase="created", replaced=None))
     elif record.replaced is None:
+        tx.put(resource_type.table, id, resource_type.for_rollback(record))
         mark_deleting(resource_type, tx, id)
     else:
         tx.put(resource_type.table, id, _restored(record, record.replaced))

@@ -420,6 +420,8 @@ class ResourceReconciler(ABC, Generic[D]):
         for id, record in self._node.store.view().all(self._resource_type.table):
             if (not only_created_by_join or id in self._created_by_join) and record.name not in kept:
                 async with self._node.locks.hold(f"{self._resource_type.kind}:{id}", "remove"):
-                    await self.remove_from_host(record)
+                    await self.remove_from_host(
+                        self._resource_type.for_rollback(record) if only_created_by_join else record
+                    )
         self._applied_versions.clear()
         self._created_by_join.clear()

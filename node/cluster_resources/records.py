@@ -3,7 +3,10 @@
 from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
+import msgspec
+
 from lxdnode.drivers.config import Table as Keys
+from lxdnode.drivers.config import is_true
 from lxdnode.node.store.tables import Record, Table
 
 Phase = Literal["defined", "creating", "created", "deleting"]
@@ -89,9 +92,23 @@ class ErrorMessages:
 
 @dataclass(frozen=True)
 class ResourceType(Generic[D]):
-    """Describes a resource type: its table, name index, configuration keys and error messages."""
+    """Describes a resource type: its table, name index, configuration keys and error messages.
+
+    Attributes:
+        existing_data_key: The member-specific key that creates a resource on existing data, if there is one.
+    """
 
     table: Table[D]
     kind: str
     keys: Keys
     messages: ErrorMessages
+    existing_data_key: str = ""
+
+    def for_rollback(self, record: D) -> D:
+        """Return a record whose creation is being rolled back, so that members keep the data which predates it."""
+        parts = {
+            number: msgspec.structs.replace(part, state="errored")
+            for number, part in record.parts.items()
+            if is_true(part.config.get(self.existing_data_key))
+        }
+        return msgspec.structs.replace(record, parts=record.parts | parts)

@@ -24,7 +24,7 @@ from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files
-from lxdnode.node.storage.records import NOUN, POOLS, Pool, Volume, to_driver_volume
+from lxdnode.node.storage.records import NOUN, POOLS, RECOVER, Pool, Volume, to_driver_volume
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
@@ -52,7 +52,7 @@ class Pools(ResourceReconciler[Pool]):
                 await pool.mount()
             await pool.grow()
             return record.member_state(member).config
-        is_recovered = is_true(pool.config.get("source.recover"))
+        is_recovered = is_true(pool.config.get(RECOVER))
         if is_recovered and record.phase == "creating" and (part := record.member_state(member)).state == "errored":
             # The client is told of this failure. Another attempt could take the pool over once LXD has unmounted it.
             raise DriverError(part.reason)
@@ -78,7 +78,7 @@ class Pools(ResourceReconciler[Pool]):
         """Return whether a pool that is being deleted still has volumes on disk, so its data must be kept."""
         pool = self.driver_of(record)
         # No record has ever vouched for the contents of a recovered pool, and some volumes may have failed to mount.
-        is_recovered = is_true(pool.config.get("source.recover"))
+        is_recovered = is_true(pool.config.get(RECOVER))
         if not pool.is_mounted:
             try:
                 await pool.mount()

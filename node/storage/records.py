@@ -114,6 +114,7 @@ POOLS = Table("pools", Pool, KIND)
 VOLUMES = Table("volumes", Volume)
 VOLUME_SNAPSHOTS = Table("volume-snapshots", VolumeSnapshot)
 VOLUME_BACKUPS = Table("volume-backups", VolumeBackup)
+RECOVER = "source.recover"
 NOUN = ResourceType(
     POOLS,
     KIND,
@@ -124,6 +125,7 @@ NOUN = ResourceType(
         not_defined_on_members="Pool not defined on nodes: {members}",
         already_exists="The storage pool already exists",
     ),
+    existing_data_key=RECOVER,
 )
 
 

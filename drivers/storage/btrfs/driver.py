@@ -70,7 +70,9 @@ class Btrfs(Dir, StreamingDriver):
         async with Rollback() as undo:
             undo.add(f"remove the storage pool {self.pool}", own.delete if is_new else own.unmount)
             await own.mount()
-            if not self._is_recovered and any(own.mount_point.iterdir()):
+            if self._is_recovered:
+                own._require_pool_layout(own.mount_point)
+            elif any(own.mount_point.iterdir()):
                 raise DriverError(
                     f"{own.source} contains volumes of another pool. Move it away, or set source.recover=true"
                 )

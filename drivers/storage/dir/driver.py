@@ -35,6 +35,12 @@ from lxdnode.drivers.storage.usage import Gauge, of_file_system
 T = TypeVar("T")
 _DELETE_CONCURRENCY = 4
 """Number of volumes to delete concurrently. Each deletion mostly waits for the disk."""
+_POOL_ENTRIES = {
+    *(directory for directory, _mode in DIRECTORIES.values()),
+    *("custom-metadata", "lost+found"),
+    *("buckets", "containers-snapshots", "virtual-machines", "virtual-machines-snapshots"),  # LXD's.
+}
+"""What the top directory of a pool can contain, besides hidden files."""
 NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
 
 
@@ -65,7 +71,7 @@ class Dir(Driver):
         self._check_source()
         async with Rollback() as undo:
             if self._is_recovered:
-                pass  # Mounting fails if the source does not exist.
+                self._require_pool_layout(self.source)
             elif not self.source.exists():
                 undo.add(f"remove {self.source}", self._remove, self.source)
                 self.source.parent.mkdir(parents=True, exist_ok=True)
@@ -78,6 +84,15 @@ class Dir(Driver):
             undo.add(f"unmount {self.mount_point}", self.unmount)
             await self.mount()
         return {**self.config, "source": str(self.source)}
+
+    def _require_pool_layout(self, directory: Path) -> None:
+        """Raise `DriverError` if a directory to recover has other files, which would be deleted with the pool."""
+        names = [path.name for path in directory.iterdir()] if directory.is_dir() else []  # Else mounting fails.
+        if foreign := sorted(name for name in names if name not in _POOL_ENTRIES and not name.startswith(".")):
+            raise DriverError(
+                f'Cannot recover the pool: {self.source} has "{foreign[0]}", which is not part of a storage pool. Set '
+                "source to the pool's own directory, or move the other files away"
+            )
 
     def _check_source(self) -> None:
         if not self.source.is_absolute():

@@ -78,6 +78,8 @@ def test_non_empty_source_is_neither_used_nor_deleted(server: Daemon, directory:
     (source / "file").write_text("x")
     with pytest.raises(ApiError, match="The provided directory is not empty"):
         server.post(POOLS, {"name": "p2", "driver": "dir", "config": {"source": str(source)}})
+    with pytest.raises(ApiError, match='has "file", which is not part of a storage pool'):
+        server.post(POOLS, {"name": "p2", "driver": "dir", "config": {"source": str(source), "source.recover": "true"}})
     within(5, "the pool is rolled back", lambda: server.get(POOLS) == [f"{POOLS}/default"])
     assert (source / "file").read_text() == "x"
 
@@ -232,6 +234,18 @@ def test_failing_member_is_named_and_pool_is_rolled_back(cluster: Cluster) -> No
     (blocked / "file").unlink()
     cluster[1].post(POOLS, {"name": "three", "driver": "dir"})
     cluster[1].delete(f"{POOLS}/three")
+
+
+def test_rollback_keeps_recovered_pool_without_volumes(cluster: Cluster, directory: Path) -> None:
+    (images := directory / "recovered/images").mkdir(parents=True)
+    for target, name in (("m1", "recovered"), ("m2", "missing")):
+        config = {"source": str(directory / name), "source.recover": "true"}
+        cluster[1].post(f"{POOLS}?target={target}", {"name": "old", "driver": "dir", "config": config})
+    cluster[1].post(f"{POOLS}?target=m3", {"name": "old", "driver": "dir"})
+    with pytest.raises(ApiError, match="member m2: .* does not exist"):
+        cluster[1].post(POOLS, {"name": "old", "driver": "dir"})
+    within(10, "m1 and m3 remove the pool", lambda: not _on(cluster, "old", 1) and not _on(cluster, "old", 3))
+    assert images.is_dir()
 
 
 def _plant(cluster: Cluster, pool: str) -> Path:
