@@ -1,5 +1,6 @@
 """Driver-independent container helpers for storage pool tests."""
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
@@ -58,6 +59,18 @@ def check_restore_after_restart(server: Daemon) -> None:
     assert server.get(C1)["status"] == "Running"
     server.delete(f"{C1}/snapshots/s1")
     assert read(server, "c2") == "after"
+
+
+def check_default_size(server: Daemon, pool: str, fingerprint: str) -> None:
+    """Check that `volume.size` limits a new container and custom volume. Their file systems report the limit."""
+    url = f"/1.0/storage-pools/{pool}"
+    server.patch(url, {"config": {"volume.size": "20MiB"}})
+    create(server, pool, "c1", fingerprint)
+    server.post(f"{url}/volumes/custom", {"name": "data"})
+    for volume in ("containers/c1", "custom/default_data"):
+        space = os.statvfs(server.mounted / "storage-pools" / pool / volume)
+        assert 15 << 20 < space.f_blocks * space.f_frsize < 25 << 20
+    server.delete(f"{url}/volumes/custom/data")
 
 
 def check_refresh_of_copy(server: Daemon) -> None:

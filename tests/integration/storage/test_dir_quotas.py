@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.block import loop_device
 from tests.harness.daemons import Daemon
-from tests.harness.pools import C1, check_refresh_of_copy, create, start, temporary_pool
+from tests.harness.pools import C1, check_default_size, check_refresh_of_copy, create, start, temporary_pool
 
 pytestmark = pytest.mark.lab
 
@@ -47,3 +47,7 @@ def test_root_disk_and_volume_are_limited(pool: Daemon, fingerprint: str) -> Non
     pool.lxc("storage", "volume", "detach", "limited", "data", "c1")
     pool.lxc("storage", "volume", "delete", "limited", "data")
     check_refresh_of_copy(pool)
+
+
+def test_new_volumes_get_the_default_size_of_the_pool(pool: Daemon, fingerprint: str) -> None:
+    check_default_size(pool, "limited", fingerprint)

@@ -10,6 +10,7 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.pools import (
     C1,
+    check_default_size,
     check_refresh_of_copy,
     check_restore_after_restart,
     create,
@@ -50,6 +51,10 @@ def test_copy_is_refreshed(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint)
     start(pool)
     check_refresh_of_copy(pool)
+
+
+def test_new_volumes_get_the_default_size_of_the_pool(pool: Daemon, fingerprint: str) -> None:
+    check_default_size(pool, "tank", fingerprint)
 
 
 @pytest.mark.extension("storage_zfs_remove_snapshots")
