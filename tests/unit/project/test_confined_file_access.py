@@ -41,6 +41,7 @@ ALLOWED_CALLS = {
     "drivers/images/unpack.py: Path('/proc/self/uid_map').read_text": "the kernel's",
     "drivers/images/unpack.py: gzip.open": _TARBALL,
     "drivers/images/unpack.py: trio.open_file": _TARBALL,
+    "drivers/storage/rsync.py: subprocess.run": "prints rsync's help",
     "drivers/storage/archive.py: file.write_bytes": _OWN,
     "drivers/storage/archive.py: open": _TARBALL,
     "drivers/storage/archive.py: os.open": _TARBALL,
