@@ -63,7 +63,8 @@ class Volumes:
         has_own_mapping = volume.is_block or volume.config.keys() & {keys.SHIFTED, keys.UNMAPPED}
         inherited = keys.SNAPSHOT_KEYS if has_own_mapping else keys.CUSTOM_ONLY
         defaults = {key: value for key in inherited if (value := driver.config.get(f"volume.{key}"))}
-        defaults |= keys.default_size(driver.name, driver.config)
+        if driver.capabilities.quotas or volume.is_block:
+            defaults |= keys.default_size(driver.name, driver.config)
         volume = msgspec.structs.replace(volume, config=defaults | volume.config)
         await self.create_with(
             pool, volume, requestor, lambda driver, _id: driver.create_volume(to_driver_volume(volume))

@@ -48,6 +48,7 @@ def test_dir_pool_uses_given_source(server: Daemon, directory: Path) -> None:
     source = directory / "elsewhere"
     server.post(POOLS, {"name": "p1", "driver": "dir", "config": {"source": str(source)}})
     assert server.get(f"{POOLS}/p1")["config"] == {"source": str(source), "volatile.initial_source": str(source)}
+    server.patch(f"{POOLS}/p1", {"config": {"volume.size": "1GiB"}})  # Not enforced without project quotas.
     server.post(f"{POOLS}/p1/volumes/custom", {"name": "v1"})
     assert (source / "custom/default_v1").is_dir()
     resources = server.get(f"{POOLS}/p1/resources")
