@@ -228,6 +228,7 @@ def update(
     )
     validation.check_root_disk(old.container, expanded_devices)
     if not is_restored:
+        validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
         validation.check_addresses(tx, old.container.member, expanded_devices, old.devices)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)

@@ -81,6 +81,15 @@ def _keys_to_validate(known: Mapping[str, str], config: Config, previous: Config
     return {**known} | {key: value for key, value in config.items() if previous.get(key) != value}
 
 
+def check_volatile(given: Config, old: Config) -> None:
+    """Raise NodeError if an update gives a known `volatile.*` key an invalid value."""
+    changed = {key: value for key, value in given.items() if old.get(key) != value}
+    try:
+        CONTAINER_KEYS.validate(CONTAINER_KEYS.known(changed))
+    except ValueError as error:
+        raise NodeError(str(error)) from None
+
+
 def check_name(name: str, message: str = "Container name isn't a valid hostname.") -> None:
     """Check that a container name is a valid hostname.
 

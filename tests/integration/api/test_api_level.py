@@ -106,6 +106,8 @@ def test_copies_and_imports_keep_volume_keys_but_not_the_uuid(api: Daemon) -> No
     assert identity("c1") == original
     with pytest.raises(ApiError, match="Invalid UUID"):
         api.post("/1.0/instances", {"name": "x", "source": {"type": "none"}, "config": {"volatile.uuid": "x"}})
+    with pytest.raises(ApiError, match="Invalid UUID"):
+        api.patch("/1.0/instances/c1", {"config": {"volatile.uuid": "x"}})
 
 
 @pytest.mark.extension("storage_volume_api_filtering")
