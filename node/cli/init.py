@@ -148,7 +148,7 @@ def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
     if bridge := _new_bridge(client):
         addresses = {"ipv4.address": "auto", "ipv6.address": "none"}
         document["networks"] = [{"name": bridge, "type": "bridge", "config": addresses}]
-        devices["eth0"] = {"type": "nic", "nictype": "bridged", "parent": bridge, "name": "eth0"}
+        devices["eth0"] = {"type": "nic", "network": bridge, "name": "eth0"}
     return document
 
 

@@ -171,14 +171,15 @@ def _ask_network(client: Client, preseed: Preseed) -> dict[str, _Config]:
         has_ipv6 = Path("/proc/sys/net/ipv6").exists()
         config = _ask_subnet(4, "auto") | _ask_subnet(6, "auto" if has_ipv6 else "none")
         preseed["networks"] = [{"name": parent, "type": "bridge", "config": config}]
-        nictype = "bridged"
+        nic = {"network": parent}
     elif click.confirm("Would you like to use an existing bridge or host interface?", default=False):
         choices = click.Choice([name for name, network in networks.items() if network["type"] != "loopback"])
         parent = click.prompt("Name of the existing bridge or host interface", type=choices)
         nictype = "bridged" if networks[parent]["type"] == "bridge" else "macvlan"
+        nic = {"network": parent} if networks[parent]["managed"] else {"nictype": nictype, "parent": parent}
     else:
         return {}
-    return {"eth0": {"type": "nic", "nictype": nictype, "parent": parent, "name": "eth0"}}
+    return {"eth0": {"type": "nic", **nic, "name": "eth0"}}
 
 
 def _ask_subnet(version: int, default: str) -> _Config:

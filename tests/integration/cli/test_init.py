@@ -117,7 +117,7 @@ def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
     assert (fresh.directory / "disks/fast.img").stat().st_size == 2**30
     bridge = {"ipv4.address": "10.93.7.1/24", "ipv4.nat": "false", "ipv6.address": "none"}
     assert fresh.get("/1.0/networks/br7")["config"] == bridge
-    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["parent"] == "br7"
+    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "br7"
     config = {"core.https_address": "[::]:18444", "core.trust_password": True, "images.auto_update_interval": "0"}
     assert fresh.get("/1.0")["config"] == config
     assert yaml.safe_load(output[output.index("\nconfig:") :])["networks"][0]["config"] == bridge
@@ -136,7 +136,7 @@ def test_bridge_name_of_a_stopped_lxd_is_avoided(
     (tmp_path / "networks/lxdbr0").mkdir(parents=True)
     monkeypatch.setattr(installed_lxd, "STATE_DIRECTORIES", (tmp_path,))
     assert CliRunner().invoke(init, [f"--dir={fresh.directory}", "--minimal"]).exit_code == 0
-    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["parent"] == "lxdbr1"
+    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "lxdbr1"
 
 
 @pytest.mark.extension("init_preseed")

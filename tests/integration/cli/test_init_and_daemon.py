@@ -64,7 +64,7 @@ def test_init_auto_succeeds_and_failed_preseed_rolls_back(servers: Cluster) -> N
     first, second = servers.members
     out(first, "init", "--auto", "--address", first.address, "--trust-password", PASSWORD)
     info = first.get("/1.0/profiles/default")["devices"]
-    assert (info["root"]["pool"], info["eth0"]["parent"]) == ("default", "lxdbr0")
+    assert (info["root"]["pool"], info["eth0"]["network"]) == ("default", "lxdbr0")
     assert first.get("/1.0")["config"]["core.https_address"] == first.address
 
     wanted = {
