@@ -319,6 +319,7 @@ class Operations:
     async def _run_and_expire(self, operation: Operation, run: Run | None) -> None:
         try:
             await operation.perform(run)
+            del run  # It may refer to a container, whose descriptors stay open while it does.
             self._delaying_shutdown.discard(operation)
             self.finished[operation.status] += 1
             await trio.sleep(LISTED_SECONDS)

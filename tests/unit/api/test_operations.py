@@ -1,6 +1,7 @@
 """Operations: IDs, lifecycle, cancellation, API endpoints and websockets."""
 
 import uuid
+import weakref
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,19 @@ def test_foreign_ids_are_not_parsed() -> None:
 
 def test_id_prefixes_are_unique() -> None:
     assert len({operation_id(1, 1)[:13] for _ in range(1000)}) == 1000
+
+
+async def test_finished_operation_releases_its_work(autojump_clock: trio.testing.MockClock) -> None:
+    class Session:
+        async def run(self, operation: Operation) -> None:
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        reference = weakref.ref(session := Session())
+        make(nursery).create(kind="task", description="Working", run=session.run, resources={})
+        del session
+        await trio.sleep(module.LISTED_SECONDS / 2)
+        assert reference() is None
 
 
 async def test_operation_starts_immediately_and_succeeds(autojump_clock: trio.testing.MockClock) -> None:
