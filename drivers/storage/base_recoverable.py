@@ -1,14 +1,14 @@
-"""Base class for the mounting drivers that can take over existing data (`source.recover`): ZFS and LVM.
+"""Base class for the mounting drivers that can take over existing data (`source.recover`): ZFS, LVM and Ceph.
 
 Such a pool has no file system of its own, so the description of each custom volume and snapshot is an attribute of
-its dataset or logical volume. Rejected: a dedicated volume for description files, which older members would take for
-foreign data.
+its dataset, logical volume or RBD image. Rejected: a dedicated volume for description files, which older members would
+take for foreign data.
 """
 
 import base64
 import zlib
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
@@ -42,16 +42,16 @@ class RecoverableDriver(MountingDriver):
         """
 
     @abstractmethod
-    async def _encoded_descriptions(self) -> dict[Volume, str]:
-        """Return the stored description of each volume, or "" if it has none."""
+    async def _encoded_descriptions(self, volumes: Collection[Volume]) -> dict[Volume, str]:
+        """Return the stored description of each of `volumes` that exists, or "" if it has none."""
 
     @abstractmethod
     async def _store_description(self, volume: Volume, encoded: str) -> None:
         """Replace the stored description of a volume."""
 
-    async def descriptions(self) -> dict[Volume, bytes]:
-        """Return the description of each volume in the pool, or b"" if it has none."""
-        return {volume: _decode(encoded) for volume, encoded in (await self._encoded_descriptions()).items()}
+    async def descriptions(self, volumes: Collection[Volume]) -> dict[Volume, bytes]:
+        """Return the description of each of `volumes` that exists, or b"" if it has none."""
+        return {volume: _decode(encoded) for volume, encoded in (await self._encoded_descriptions(volumes)).items()}
 
     def can_store(self, description: bytes) -> bool:
         """Return whether a description is short enough for `describe`."""
@@ -62,7 +62,7 @@ class RecoverableDriver(MountingDriver):
         await self._store_description(volume, encode_description(description))
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        encoded = (await self._encoded_descriptions()).get(volume) if volume.kind is Kind.CUSTOM else ""
+        encoded = (await self._encoded_descriptions([volume])).get(volume) if volume.kind is Kind.CUSTOM else ""
         await super().restore_volume(snapshot, volume)
         if encoded:
             await self._store_description(volume, encoded)

@@ -126,6 +126,7 @@ POOL = Table(
             doc="The source as originally specified."),
         Key("volatile.pool.pristine", extension="storage_driver_ceph", doc=("Whether the OSD pool was created for this "
         "storage pool.")),
+        Key("volatile.pool.recovery_id", doc="Identifies this storage pool as the owner of a recovered OSD pool."),
         # LXD defaults to user_subvol_rm_allowed. Without ID-mapped mounts, that would let container root delete other
         # containers' subvolumes by ID.
         Key("btrfs.mount_options", _mount_options, live=True,
@@ -261,7 +262,6 @@ VOLUME = Table(
 # Keys, or key prefixes, that only some drivers accept. All other keys are valid for every driver.
 _POOL_DRIVERS = {
     "size": ("btrfs", "lvm", "zfs"),
-    "source.recover": ("btrfs", "dir", "lvm", "zfs"),
     "btrfs.": ("btrfs",),
     "lvm.": ("lvm",),
     "volume.block.": ("lvm", "ceph"),
@@ -269,6 +269,7 @@ _POOL_DRIVERS = {
     "volume.zfs.": ("zfs",),
     "zfs.": ("zfs",),
     "ceph.": ("ceph",),
+    "volatile.pool.recovery_id": ("ceph",),
 }
 BLOCK = "block"
 """Pseudo driver name for validating block volumes, whose keys are the same in all pools."""

@@ -6,7 +6,7 @@ request.
 
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -34,6 +34,8 @@ from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
+
+_CUSTOM = (Kind.CUSTOM, Kind.CUSTOM_SNAPSHOT)
 
 
 class OrphanResult(msgspec.Struct):
@@ -166,9 +168,14 @@ class Orphans:
             try:
                 driver = self._storage.driver(orphan.pool)
                 if isinstance(driver, RecoverableDriver) and orphan.pool not in descriptions:
-                    descriptions[orphan.pool] = await driver.descriptions()
+                    custom = [one.volume for one in volumes if one.pool == orphan.pool and one.volume.kind in _CUSTOM]
+                    descriptions[orphan.pool] = await driver.descriptions(custom)
                 text = descriptions.get(orphan.pool, {}).get(orphan.volume, b"")
-                async with driver.mounted(orphan.volume) as path:
+                container = Volume(Kind.CONTAINER, orphan.volume.name.partition("/")[0])
+                async with AsyncExitStack() as stack:
+                    if orphan.volume.kind is Kind.SNAPSHOT and _Orphan(orphan.pool, container) in volumes:
+                        await stack.enter_async_context(driver.mounted(container))  # For its `backup.yaml`.
+                    path = await stack.enter_async_context(driver.mounted(orphan.volume))
                     metadata[orphan] = await trio.to_thread.run_sync(
                         orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, projects, text
                     )

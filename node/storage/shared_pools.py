@@ -6,22 +6,26 @@ it, and the driver ensures that no other member has them active.
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 
 import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.state import Node
-from lxdnode.node.storage import pools_db, volumes_db
+from lxdnode.node.storage import pools_db, recovery_files, volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool, to_driver_volume
+from lxdnode.node.storage.records import KIND, NOUN, POOLS, RECOVER, Pool, to_driver_volume
 from lxdnode.node.storage.volume_snapshots import check_no_pending_shift, is_being_restored
 
 logger = structlog.get_logger(__name__)
@@ -48,6 +52,7 @@ class SharedPools:
         """Create a shared pool's backing store, and yield the pool with the configuration that the driver chose.
 
         The block must write the pool record. If the block fails and no such pool exists, the backing store is deleted.
+        An existing backing store is taken over if `source.recover` is set in the request or for any member.
         """
         pools_db.check(pool)
         if not find(pool.driver).is_shared:
@@ -57,12 +62,26 @@ class SharedPools:
         defined = view.get(POOLS, view.find(KIND, pool.name) or "")
         own = defined.member_state(local_member).config if defined else {}
         driver = find(pool.driver)(self._node.directory, pool.name, own | pool.config)
+        configs = [pool.config, *(part.config for part in (defined.parts.values() if defined else ()))]
+        pool = msgspec.structs.replace(pool, config={key: pool.config[key] for key in pool.config.keys() - {RECOVER}})
         self._node.store.dry_run(lambda tx: pools_db.begin(tx, pool, local_member))
         async with Rollback() as undo:
-            config = await driver.create()
-            undo.add(f"delete the backing store of pool {pool.name}", self._delete_if_unused, pool, config)
+            if isinstance(driver, RecoverableDriver) and any(is_true(config.get(RECOVER)) for config in configs):
+                config = await self._recover(driver, pool)
+            else:
+                config = await driver.create()
+                undo.add(f"delete the backing store of pool {pool.name}", self._delete_if_unused, pool, config)
             left = NOUN.keys.member_keys(config) if is_clustered(view) else {}
             yield msgspec.structs.replace(pool, config={key: config[key] for key in config.keys() - left.keys()})
+
+    async def _recover(self, driver: RecoverableDriver, pool: Pool) -> dict[str, str]:
+        """Take over an existing backing store that no pool of this cluster uses, and return the configuration."""
+        store = driver.config.get(_BACKING_STORE_KEY) or driver.config.get("source") or pool.name
+        for _id, other in self._node.store.view().all(POOLS):
+            cluster, own_cluster = (keys.POOL.value(one, "ceph.cluster_name") for one in (other.config, driver.config))
+            if (other.config.get(_BACKING_STORE_KEY), cluster) == (store, own_cluster):
+                raise NodeError(f'Cannot recover the pool: storage pool "{other.name}" uses the OSD pool "{store}"')
+        return await driver.recover(partial(recovery_files.describe_lxd_snapshot, pool))
 
     async def _delete_if_unused(self, pool: Pool, config: dict[str, str]) -> None:
         """Delete the backing store of a pool whose creation failed.

@@ -7,6 +7,7 @@ import json
 import os
 import struct
 import subprocess
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from hashlib import sha256
@@ -17,11 +18,12 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.base_recoverable import encode_description
 from lxdnode.drivers.storage.ceph import images as module
-from lxdnode.drivers.storage.ceph import streams
+from lxdnode.drivers.storage.ceph import recovery, streams
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
-from lxdnode.drivers.storage.ceph.images import RbdImages
+from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, RbdImages
 from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
 from lxdnode.drivers.storage.registry import find
 from tests.harness.ceph import Ceph
@@ -67,6 +69,32 @@ async def test_deleted_image_is_removed_with_its_last_clone(images: RbdImages) -
     assert await images.metadata("b") == {"note": "kept"}
     await images.delete("b")
     await images.delete("b")
+    assert await images.names() == ["lxd_p1"]
+
+
+@pytest.mark.parametrize("clone_format", ["1", "2"])
+async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdImages, clone_format: str) -> None:
+    image = f"image_{'0' * 64}_ext4"
+    await images.create(image, MIB)
+    for snapshot, clone in ((f"{image}@readonly", "container_a"), ("container_a@snapshot_s 1", "custom_default_b c")):
+        ceph.run("rbd", "snap", "create", f"p1/{snapshot}")
+        ceph.run("rbd", "snap", "protect", f"p1/{snapshot}")
+        ceph.run("rbd", "clone", f"--rbd-default-clone-format={clone_format}", f"p1/{snapshot}", f"p1/{clone}")
+    ceph.run("rbd", "snap", "create", "p1/custom_default_b c@snapshot_daily")
+    ceph.run("rbd", "clone", "--rbd-default-clone-format=2", "p1/container_a@snapshot_s 1", "p1/snapshot_a%2Fs%201")
+
+    def describe(volume: str, name: str, created_at: float) -> tuple[Volume, bytes]:
+        assert (volume, name) == ("default_b c", "daily") and abs(time.time() - created_at) < 1500
+        return Volume(Kind.CUSTOM_SNAPSHOT, "id"), b"text"
+
+    for custom in ("custom_default_b c", "custom_default_b%20c"):  # The second run finds everything converted.
+        await recovery.convert(images, {"container_a": "ext4", custom: "xfs"}, describe)
+    names = [name for name in await images.names() if not name.startswith(("zombie_", "lxd_"))]
+    assert names == ["container_a", "custom-snapshot_id", "custom_default_b%20c", "snapshot_a%2Fs%201"]
+    assert await images.metadata("custom-snapshot_id") == {FILESYSTEM: "xfs", DESCRIPTION: encode_description(b"text")}
+    await images.delete_stale()
+    for name in names:
+        await images.delete(name)
     assert await images.names() == ["lxd_p1"]
 
 

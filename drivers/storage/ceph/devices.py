@@ -7,8 +7,8 @@ arrive after its network recovers.
 
 import os
 import re
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -77,6 +77,28 @@ class RbdDevices:
         link.unlink(missing_ok=True)
         link.symlink_to(device)
         return device
+
+    @asynccontextmanager
+    async def opened(self, name: str) -> AsyncIterator[Path]:
+        """Map and lock an RBD image during the `async with` block, and yield its device."""
+        try:
+            yield await self.open(name)
+        finally:
+            with trio.CancelScope(shield=True):
+                await self.close(name)
+
+    async def require_unused(self, name: str) -> None:
+        """Raise `DriverError` if any host has an RBD image open, other than through an idle device of this member."""
+        if (device := self._own(name)) and _is_idle(device):  # An interrupted recovery has left it.
+            await self.close(name)
+        if watchers := await self._watchers(name):
+            raise self._in_use_error(name, watchers[0])
+
+    def _in_use_error(self, name: str, client: str) -> DriverError:
+        return DriverError(
+            f"{self.access.image(name)} is in use on the host {_host(client)}, or was within the last 30 seconds. "
+            "Stop using it there, or power off that host"
+        )
 
     def _own(self, name: str) -> Path | None:
         """Return the device through which this member has mapped an image, or None."""
@@ -148,12 +170,9 @@ class RbdDevices:
                 return False
             for holder, locker in holders.items():
                 is_own = _host(holder) == _host(client)  # This host, before a power loss.
-                if await self._is_watching(name, holder):
+                if holder in await self._watchers(name):
                     if not is_own or trio.current_time() > deadline:
-                        raise DriverError(
-                            f"{self.access.image(name)} is in use on the host {_host(holder)}, or was within "
-                            "the last 30 seconds. Stop using it there, or power off that host"
-                        )
+                        raise self._in_use_error(name, holder)
                     await trio.sleep(1)  # Poll: Ceph has no notification for an expired watcher.
                 else:
                     await self.access.ceph("osd", "blocklist", "add", holder, _AN_HOUR if is_own else _A_YEAR)
@@ -180,10 +199,10 @@ class RbdDevices:
             raise
         return {lock["id"]: lock["locker"] for lock in locks}
 
-    async def _is_watching(self, name: str, client: str) -> bool:
-        """Return whether a client is still a watcher of an image."""
+    async def _watchers(self, name: str) -> list[str]:
+        """Return the addresses of the clients that have an image open."""
         status = await self.access.rbd_json("status", self.access.image(name))
-        return any(watcher["address"] == client for watcher in status["watchers"])
+        return [watcher["address"] for watcher in status["watchers"]]
 
     async def _unlock(self, name: str, client: str) -> None:
         holders = await self._holders(name)

@@ -1,13 +1,13 @@
 """Storage pools on Ceph, where each volume is an RBD image in an OSD pool."""
 
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import ClassVar, Self
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 
 import structlog
 import trio
@@ -17,26 +17,26 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import FILES, Capabilities, Driver, Freezer, Kind, Resources, StreamingDriver, Volume
 from lxdnode.drivers.storage.base_block import BlockDriver
-from lxdnode.drivers.storage.ceph import devices, streams
+from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
+from lxdnode.drivers.storage.ceph import devices, recovery, streams
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
-from lxdnode.drivers.storage.ceph.images import RbdImages
+from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, MOUNT_OPTIONS, RbdImages, name_of
 from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
 from lxdnode.drivers.storage.fsutil import sync
 
 logger = structlog.get_logger(__name__)
-_KIND, _OPTIONS = "block.filesystem", "block.mount_options"
-"""Metadata keys stored with each RBD image."""
 _SIZE_GRANULARITY = 1 << 20
 
 
-class Ceph(BlockDriver, StreamingDriver):
+class Ceph(BlockDriver, RecoverableDriver, StreamingDriver):
     """The `ceph` storage driver. `source` is the name of the OSD pool."""
 
     name: ClassVar[str] = "ceph"
     version: ClassVar[str] = "1"
     is_shared: ClassVar[bool] = True
     capabilities = Capabilities(quotas=True, optimized_images=True)
+    _max_description: ClassVar[int] = 32_000
 
     @property
     def _cli(self) -> CephCli:
@@ -54,7 +54,7 @@ class Ceph(BlockDriver, StreamingDriver):
 
     # The pool.
 
-    async def create(self) -> dict[str, str]:
+    async def _check_config(self) -> None:
         source, access = self.config.get("source"), self._cli
         if source and source != access.pool:
             raise DriverError(
@@ -64,7 +64,10 @@ class Ceph(BlockDriver, StreamingDriver):
         data_pool = self._images.data_pool
         if data_pool and not await RbdImages(replace(access, pool=data_pool)).has_pool():
             raise DriverError(f'The OSD pool "{data_pool}" of ceph.osd.data_pool_name does not exist: create it first')
-        config = self.config
+
+    async def create(self) -> dict[str, str]:
+        await self._check_config()
+        config, access = self.config, self._cli
         async with Rollback() as undo:
             if PRISTINE not in config:
                 osd_pool = OsdPool(access)
@@ -78,6 +81,13 @@ class Ceph(BlockDriver, StreamingDriver):
             await own.mount()
         return own.config
 
+    async def recover(self, describe: DescribeLxdSnapshot) -> dict[str, str]:
+        await self._check_config()
+        lxd_volumes = await recovery.check(self._images, self._devices)
+        claimed = await OsdPool(self._cli).take_over()
+        await recovery.convert(self._images, lxd_volumes, describe)
+        return without_empty({**self.config, "source": self._cli.pool, "ceph.osd.pool_name": self._cli.pool, **claimed})
+
     async def delete(self) -> None:
         await self._unmount_all()
         await OsdPool(self._cli).release(self.config)
@@ -87,7 +97,8 @@ class Ceph(BlockDriver, StreamingDriver):
 
     async def _attach(self) -> None:
         await devices.require()
-        await self._images.names()  # Fails if Ceph does not respond or the OSD pool is gone.
+        if await OsdPool(self._cli).is_taken_over(self.config):  # Fails if Ceph does not respond or the pool is gone.
+            raise DriverError(f'Another pool has taken over the OSD pool "{self._cli.pool}" from pool "{self.pool}"')
 
     async def _unmount_all(self) -> None:
         await super()._unmount_all()
@@ -113,7 +124,18 @@ class Ceph(BlockDriver, StreamingDriver):
         return [volume for volume in volumes if volume is not None]
 
     def _name(self, volume: Volume) -> str:
-        return f"{volume.kind}_{quote(volume.name, safe='')}{self._suffix if volume.kind is Kind.IMAGE else ''}"
+        return name_of(volume) + (self._suffix if volume.kind is Kind.IMAGE else "")
+
+    async def _encoded_descriptions(self, volumes: Collection[Volume]) -> dict[Volume, str]:
+        names = set(await self._images.names())
+        return {
+            volume: (await self._images.metadata(name)).get(DESCRIPTION, "")
+            for volume in volumes
+            if (name := self._name(volume)) in names
+        }
+
+    async def _store_description(self, volume: Volume, encoded: str) -> None:
+        await self._images.set_metadata(self._name(volume), DESCRIPTION, encoded)
 
     def location(self, volume: Volume) -> str:
         return f"the RBD image {self._cli.image(self._name(volume))}"
@@ -130,7 +152,7 @@ class Ceph(BlockDriver, StreamingDriver):
 
     async def _create_device(self, volume: Volume, size: int, kind: str) -> None:
         await self._images.create(self._name(volume), await self._rounded(size))
-        await self._images.set_metadata(self._name(volume), _KIND, kind)
+        await self._images.set_metadata(self._name(volume), FILESYSTEM, kind)
 
     async def _open(self, volume: Volume) -> Path:
         return await self._devices.open(self._name(volume))
@@ -160,13 +182,13 @@ class Ceph(BlockDriver, StreamingDriver):
         await self._devices.close(self._name(volume))
 
     async def _filesystem_type(self, volume: Volume) -> str:
-        return (await self._images.metadata(self._name(volume))).get(_KIND, "")
+        return (await self._images.metadata(self._name(volume))).get(FILESYSTEM, "")
 
     async def _options(self, volume: Volume) -> str:
-        return (await self._images.metadata(self._name(volume))).get(_OPTIONS, "")
+        return (await self._images.metadata(self._name(volume))).get(MOUNT_OPTIONS, "")
 
     async def configure_volume(self, volume: Volume) -> None:
-        await self._images.set_metadata(self._name(volume), _OPTIONS, volume.config.get(_OPTIONS, ""))
+        await self._images.set_metadata(self._name(volume), MOUNT_OPTIONS, volume.config.get(MOUNT_OPTIONS, ""))
 
     async def usage(self, volume: Volume) -> int | None:
         used = await super().usage(volume)
@@ -192,7 +214,7 @@ class Ceph(BlockDriver, StreamingDriver):
         await self._flush(source)
         await self._images.clone(self._name(source), self._name(target))
         # Otherwise it keeps the mount options of its source.
-        if target.config.get(_OPTIONS) or source.kind is not Kind.IMAGE:
+        if target.config.get(MOUNT_OPTIONS) or source.kind is not Kind.IMAGE:
             await self.configure_volume(target)
 
     async def copy_volume(

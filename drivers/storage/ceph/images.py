@@ -1,29 +1,41 @@
 """Create, clone, rename and delete RBD images in an OSD pool.
 
 A Ceph clone depends on its parent. A deleted image that still has clones is therefore renamed to a "zombie", which is
-deleted with its last clone.
+deleted with its last clone. A pool that was taken over from LXD also has protected snapshots, which Ceph does not
+delete with their last clone. Their names start with "zombie_" too.
 """
 
 import json
 import re
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import Any
+from urllib.parse import quote
 
 import trio
 
 from lxdnode.drivers.command import retry_while_busy
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Volume
 from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, COMMAND_TIMEOUT, NO_IMAGE, CephCli
 
+FILESYSTEM, MOUNT_OPTIONS, DESCRIPTION = "block.filesystem", "block.mount_options", "lxd-node:description"
+"""Metadata keys of the RBD images of volumes."""
 _ZOMBIE = "zombie_"
 _BUSY = re.compile(r"still has watchers")
 _HAS_CLONES, _HAS_SNAPSHOTS = "linked clones", "must be deleted with 'rbd snap purge'"
+_HAS_PROTECTED_CLONES = "(16) Device or resource busy"
 _NO_POOL = "error opening pool"
 _EXISTS = "(17) File exists"
 _MAX_CLONE_DEPTH = 8
 """Maximum length of a clone's parent chain. The kernel allows 16, and a restore adds two."""
+
+
+def name_of(volume: Volume) -> str:
+    """Return the name of a volume's RBD image. That of an image volume also gets its member's suffix."""
+    return f"{volume.kind}_{quote(volume.name, safe='')}"
 
 
 @dataclass(frozen=True)
@@ -52,6 +64,10 @@ class RbdImages:
         image_names: list[str] = await self.access.rbd_json("ls", self.access.pool)
         return image_names
 
+    async def complete_names(self) -> list[str]:
+        """Return the names of the RBD images, except those that a killed command has left incomplete."""
+        return [entry["image"] for entry in await self.access.list_with_parents() if "snapshot" not in entry]
+
     async def has_pool(self) -> bool:
         """Return whether the OSD pool exists."""
         try:
@@ -69,8 +85,44 @@ class RbdImages:
     async def clone(self, source: str, target: str) -> None:
         """Clone an RBD image with its metadata. The underlying snapshot is deleted with its last clone."""
         async with self.temporary_snapshot(source) as snapshot:
-            args = ("--rbd-default-clone-format=2", *self._creation_options, self.access.image(target))
-            await self._claim_name(target, "clone", snapshot, *args)
+            await self._clone_snapshot(snapshot, target)
+
+    async def _clone_snapshot(self, snapshot: str, target: str) -> None:
+        args = ("--rbd-default-clone-format=2", *self._creation_options, self.access.image(target))
+        await self._claim_name(target, "clone", snapshot, *args)
+
+    async def snapshots(self, name: str) -> list[dict[str, Any]]:
+        """Return the RBD snapshots of an image, oldest first, each with `name` and `timestamp`."""
+        return list(await self.access.rbd_json("snap", "ls", self.access.image(name)))
+
+    async def snapshot_to_clone(self, snapshot: str, target: str, metadata: Mapping[str, str]) -> None:
+        """Replace the RBD snapshot IMAGE@NAME by a clone with additional metadata. This can be repeated."""
+        image, _, name = snapshot.partition("@")
+        try:
+            parent = (await self.access.rbd_json("info", self.access.image(target))).get("parent", {})
+        except DriverError as error:
+            if NO_IMAGE not in str(error):
+                raise
+            await self.delete(target)  # A killed command may have left it incomplete.
+            parent = {}
+        if (parent.get("image"), parent.get("snapshot")) != (image, name):
+            await self._clone_snapshot(snapshot, target)
+        for key, value in metadata.items():
+            await self.set_metadata(target, key, value)
+        if not await self._remove_snapshot(snapshot):
+            await self._rbd("snap rename", snapshot, self.access.image(f"{image}@{_ZOMBIE}{uuid.uuid4()}"))
+
+    async def _remove_snapshot(self, snapshot: str) -> bool:
+        """Delete an RBD snapshot, and return False if it must stay because it is protected and has clones."""
+        if (await self.access.rbd_json("info", self.access.image(snapshot)))["protected"] == "true":
+            try:
+                await self._rbd("snap unprotect", snapshot)
+            except DriverError as error:
+                if _HAS_PROTECTED_CLONES in str(error):
+                    return False
+                raise
+        await self._rbd("snap rm", snapshot, "--no-progress")
+        return True
 
     @asynccontextmanager
     async def temporary_snapshot(self, name: str) -> AsyncIterator[str]:
@@ -128,9 +180,9 @@ class RbdImages:
         try:
             await retry_while_busy(lambda: self._rbd("rm", name, "--no-progress", limit=None), _BUSY, CLIENT_TIMEOUT)
         except DriverError as error:
-            if _HAS_SNAPSHOTS in str(error):  # A daemon died while cloning it.
-                await self._rbd("snap purge", name, "--no-progress")
-                return await self._remove(name)
+            if _HAS_SNAPSHOTS in str(error):  # A daemon died while cloning it, or LXD has cloned it.
+                removed = [await self._remove_snapshot(f"{name}@{one['name']}") for one in await self.snapshots(name)]
+                return all(removed) and await self._remove(name)
             if _HAS_CLONES in str(error):
                 return False
             if name in await self.names():  # Otherwise deleting another clone has already removed this zombie.
@@ -138,15 +190,17 @@ class RbdImages:
         return True
 
     async def delete_stale(self) -> None:
-        """Delete this member's leftover temporary RBD snapshots, and deleted images whose clones are all gone.
+        """Delete this member's leftover temporary RBD snapshots, and the zombies whose clones are all gone.
 
         No clone may be in progress.
         """
         listing = await self.access.list_with_parents()
-        for stat_result in listing:
-            if stat_result.get("snapshot", "").startswith(f"{self.member}."):
-                await self._rbd("snap rm", f"{stat_result['image']}@{stat_result['snapshot']}", "--no-progress")
-        origins = {stat_result["parent"]["image"] for stat_result in listing if "parent" in stat_result}
+        parents = {(entry["parent"]["image"], entry["parent"]["snapshot"]) for entry in listing if "parent" in entry}
+        for image, snapshot in ((entry["image"], entry["snapshot"]) for entry in listing if "snapshot" in entry):
+            is_unused = snapshot.startswith(_ZOMBIE) and (image, snapshot) not in parents
+            if is_unused or snapshot.startswith(f"{self.member}."):
+                await self._remove_snapshot(f"{image}@{snapshot}")
+        origins = {image for image, _snapshot in parents}
         for name in await self.names():
             if name.startswith(_ZOMBIE) and name not in origins:
                 await self.delete(name)

@@ -1,6 +1,6 @@
 """Storage pools on LVM, in a new volume group or in the free space of an existing one."""
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
@@ -148,9 +148,9 @@ class Lvm(BlockDriver, RecoverableDriver):
         volumes = [volume_of(name) for name in await self._group.volumes()]
         return [volume for volume in volumes if volume is not None]
 
-    async def _encoded_descriptions(self) -> dict[Volume, str]:
+    async def _encoded_descriptions(self, volumes: Collection[Volume]) -> dict[Volume, str]:
         descriptions = await self._group.descriptions()
-        return {volume: text for name, text in descriptions.items() if (volume := volume_of(name))}
+        return {volume: descriptions[name] for volume in volumes if (name := name_of(volume)) in descriptions}
 
     async def _store_description(self, volume: Volume, encoded: str) -> None:
         await self._group.set_description(name_of(volume), encoded)

@@ -1,6 +1,6 @@
 """Storage pools on ZFS, with one child dataset per volume."""
 
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
@@ -117,9 +117,9 @@ class Zfs(RecoverableDriver, StreamingDriver):
         volumes = [_volume_of(name) for name in await self._datasets.all()]
         return [volume for volume in volumes if volume is not None]
 
-    async def _encoded_descriptions(self) -> dict[Volume, str]:
+    async def _encoded_descriptions(self, volumes: Collection[Volume]) -> dict[Volume, str]:
         descriptions = await self._datasets.descriptions()
-        return {volume: text for name, text in descriptions.items() if (volume := _volume_of(name))}
+        return {volume: descriptions[name] for volume in volumes if (name := _name_of(volume)) in descriptions}
 
     async def _store_description(self, volume: Volume, encoded: str) -> None:
         await self._datasets.set_description(_name_of(volume), encoded)

@@ -57,6 +57,8 @@ class RecoveryWriter:
         self._limiter = trio.CapacityLimiter(1)
         self._described: dict[str, _Records] = {}
         """The records that the description files of custom volumes were written from, by pool ID."""
+        self._stored: dict[str, dict[HostVolume, tuple[str, bytes]]] = {}
+        """The record ID and description that each volume is known to have, by pool ID. Ceph is slow to read them."""
 
     async def run(self, log: RaftNode) -> None:
         """Check all recovery files, and then update them after each change, until cancelled."""
@@ -130,18 +132,21 @@ class RecoveryWriter:
         pool = view.get(POOLS, pool_id)
         if pool is None or pool.phase != "created":
             self._described.pop(pool_id, None)
+            self._stored.pop(pool_id, None)
             return
         wanted: _Records = {}
+        ids = dict[HostVolume, str]()
         for id, volume in volumes_db.all_volumes(view, pool_id):
             if (volume.kind, volume.member) == ("custom", self._node.member):
                 wanted[to_driver_volume(volume)] = (volume, None)
+                ids[to_driver_volume(volume)] = id
                 for key, snapshot in snapshots_db.list_snapshots(view, id).items():
                     wanted[to_driver_snapshot(key)] = (volume, snapshot)
         driver = self._storage.driver_of(pool)
         if isinstance(driver, Dir):
             await self._write_description_files(pool_id, pool, driver, wanted)
-        elif isinstance(driver, RecoverableDriver) and wanted:
-            await self._store_descriptions(pool, driver, wanted)
+        elif isinstance(driver, RecoverableDriver):
+            await self._store_descriptions(pool_id, pool, driver, wanted, ids)
 
     async def _write_description_files(self, pool_id: str, pool: Pool, driver: Dir, wanted: _Records) -> None:
         described = self._described.pop(pool_id, {})
@@ -158,16 +163,22 @@ class RecoveryWriter:
             await trio.to_thread.run_sync(write)
         self._described[pool_id] = wanted
 
-    async def _store_descriptions(self, pool: Pool, driver: RecoverableDriver, wanted: _Records) -> None:
-        def encode() -> dict[HostVolume, bytes]:
+    async def _store_descriptions(
+        self, pool_id: str, pool: Pool, driver: RecoverableDriver, wanted: _Records, ids: dict[HostVolume, str]
+    ) -> None:
+        def encode() -> dict[HostVolume, tuple[str, bytes]]:
             return {
-                key: recovery_files.encode_description(pool, volume, snapshot, driver.can_store)
+                key: (ids.get(key, ""), recovery_files.encode_description(pool, volume, snapshot, driver.can_store))
                 for key, (volume, snapshot) in wanted.items()
                 if (snapshot or volume).phase == "created"
             }
 
-        texts = await trio.to_thread.run_sync(encode)
+        entries, known = await trio.to_thread.run_sync(encode) if wanted else {}, self._stored.get(pool_id, {})
+        known = self._stored[pool_id] = {key: entry for key, entry in entries.items() if known.get(key) == entry}
+        if not (due := entries.keys() - known.keys()):
+            return
         async with self._storage.mount_lock(pool.name):
-            for volume, stored in (await driver.descriptions()).items() if driver.is_mounted else ():
-                if (text := texts.get(volume, stored)) != stored and driver.can_store(text):
+            for volume, stored in (await driver.descriptions(due)).items() if driver.is_mounted else ():
+                if (text := entries[volume][1]) != stored and driver.can_store(text):
                     await driver.describe(volume, text)
+                known[volume] = entries[volume]

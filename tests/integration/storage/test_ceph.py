@@ -3,14 +3,18 @@
 Requires the rbd kernel module, which scripts/uml and the much slower scripts/lab provide.
 """
 
+import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from tests.harness import pool_recovery
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
+from tests.harness.lxd import Lxd, find_lxd
 from tests.harness.pools import C1, check_refresh_of_copy, check_restore_after_restart, create, read, start, write
 from tests.harness.requirements import require_ceph
 from tests.harness.servers import PREFIX, _import_image
@@ -18,6 +22,10 @@ from tests.harness.servers import PREFIX, _import_image
 pytestmark = pytest.mark.lab
 
 POOLS = "/1.0/storage-pools"
+_RBD_WITHOUT_UDEV = """#!/bin/sh
+case " $* " in *" map "*|*" unmap "*) set -- "$@" --options noudev;; esac
+exec {program} "$@"
+"""
 IN_USE = "is in use on the host"
 
 
@@ -308,3 +316,94 @@ def test_data_pool_features_and_usage_of_unmounted_volumes(place: CephCluster) -
     assert place.one.get("/1.0/instances/c1/snapshots/s1")["size"] == -1
     place.one.delete(C1)
     place.one.delete(f"{POOLS}/split")
+
+
+def recover(place: CephCluster, osd_pool: str) -> None:
+    """Create the pool `new` on an existing OSD pool."""
+    config = {"source.recover": "true", "ceph.osd.pool_name": osd_pool}
+    place.one.call("POST", POOLS, {"name": "new", "driver": "ceph", "config": config}, timeout=300)
+
+
+def check_recovered_and_delete(place: CephCluster, osd_pool: str) -> None:
+    """Check the adopted volumes of the second member, start the container on the first, and delete everything."""
+    pool_recovery.check_and_restore(place.two)
+    place.one.post("/1.0/instances/web-1?target=m1", {"name": "web-1", "migration": True})
+    pool_recovery.set_state(place.one, "start")
+    assert place.one.lxc("exec", "-T", "web-1", "--", "stat", "-c", "%u", "/root/note").stdout == b"0\n"
+    pool_recovery.set_state(place.one, "stop")
+    pool_recovery.delete_all(place.one)
+    assert place.images(osd_pool) == []
+
+
+@pytest.fixture
+def lxd(place: CephCluster, directory: Path) -> Iterator[Lxd]:
+    """LXD with access to Ceph. Events of udev do not reach its network namespace."""
+    if find_lxd() is None:
+        pytest.skip("LXD is not installed")
+    (wrapper := directory / "bin/rbd").parent.mkdir()
+    wrapper.write_text(_RBD_WITHOUT_UDEV.format(program=shutil.which("rbd")))
+    wrapper.chmod(0o755)
+    created = Lxd(directory / "lxd")
+    created.extra |= place.ceph.environment | {"PATH": f"{wrapper.parent}:{os.environ['PATH']}"}
+    try:
+        place.members.switch.attach_process(created.start().init_pids()[0], 9)
+        yield created
+    finally:
+        created.stop()
+
+
+def test_pool_of_lxd_is_recovered(place: CephCluster, lxd: Lxd, image: bytes) -> None:
+    lxd.post(POOLS, {"name": "new", "driver": "ceph", "config": {"volume.size": "64MiB", "ceph.osd.pg_num": "8"}})
+    create(lxd, "new", "origin", _import_image(lxd, image))
+    lxd.post("/1.0/instances", {"name": "web-1", "source": {"type": "copy", "source": "origin"}})
+    lxd.delete("/1.0/instances/origin")  # It remains as a zombie.
+    lxd.post(f"{POOLS}/old/volumes/custom", {"name": "my-data"})
+    disk = {"type": "disk", "pool": "new", "source": "my-data", "path": "/srv"}
+    lxd.patch("/1.0/instances/web-1", {"devices": {"data": disk}})
+    pool_recovery.set_state(lxd, "start")
+    pool_recovery.change_and_snapshot(lxd, "new", pool_recovery.note(lxd, "new"))
+    with pytest.raises(ApiError, match=IN_USE):
+        recover(place, "new")
+    pool_recovery.set_state(lxd, "stop")
+    lxd.kill()
+
+    recover(place, "new")
+    pool_recovery.adopt(place.two)
+    check_recovered_and_delete(place, "new")
+
+
+def test_pool_of_another_server_is_recovered(place: CephCluster, directory: Path, image: bytes) -> None:
+    lost = Daemon(directory / "lost", place.members.switch.up(5)[-1])
+    lost.extra |= place.ceph.environment
+    try:
+        lost.start().wait_ready()
+        config = {"volume.size": "64MiB", "ceph.osd.pg_num": "8"}
+        lost.post(POOLS, {"name": "lost", "driver": "ceph", "config": config})
+        create(lost, "lost", "web-1", _import_image(lost, image))
+        lost.post(f"{POOLS}/lost/volumes/custom", {"name": "my-data", "config": {"user.note": "volume"}})
+        pool_recovery.change_and_snapshot(lost, "lost", pool_recovery.note(lost, "lost"))
+        backup = lost.mounted / "storage-pools/lost/containers/web-1/backup.yaml"
+        within(30, "backup.yaml", lambda: "user.note: later" in backup.read_text())
+
+        custom = [name for name in place.images("lost") if name.startswith("custom")]
+
+        def is_described(name: str) -> bool:
+            return "description" in place.ceph.run("rbd", "image-meta", "list", f"lost/{name}")
+
+        within(30, "the descriptions", lambda: all(map(is_described, custom)))
+        with pytest.raises(ApiError, match=IN_USE):
+            recover(place, "lost")
+        lost.kill()
+        lost.clean_up()
+        within(30, "the processes of the lost server have exited", lambda: not processes_of(lost.directory))
+        for link in (lost.directory / "disks/lost.devices").iterdir():  # As after a power loss, the locks remain.
+            place.ceph.run("rbd", "device", "unmap", "--options", "noudev", str(link.readlink()))
+
+        recover(place, "lost")
+        lost.start().wait_ready()
+        within(30, "the former owner gives up the pool", lambda: "has taken over" in lost.output())
+    finally:
+        lost.stop()
+    pool_recovery.adopt(place.two)
+    assert place.one.get(f"{POOLS}/new/volumes/custom/my-data")["config"]["user.note"] == "volume"
+    check_recovered_and_delete(place, "lost")

@@ -5,7 +5,6 @@ import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -13,14 +12,23 @@ from tests.harness.block import loop_device
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.lxd import Lxd, find_lxd
 from tests.harness.namespaces import run
+from tests.harness.pool_recovery import (
+    INSTANCES,
+    POOLS,
+    adopt,
+    change_and_snapshot,
+    check_and_restore,
+    delete_all,
+    note,
+    set_state,
+)
 from tests.harness.pools import create
-from tests.harness.refresh import read, snapshots, write
+from tests.harness.refresh import write
 from tests.harness.requirements import require_thin_pools, require_zfs
 from tests.harness.servers import PREFIX, _import_image
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1500)]
 
-POOLS, INSTANCES = "/1.0/storage-pools", "/1.0/instances"
 SHOP = {"name": "shop", "config": {"features.images": "false", "features.profiles": "false"}}
 _WRAPPER = """#!/bin/sh
 [ ! -e {trigger} ] || case "{name} $*" in *"$(cat {trigger})"*) echo injected failure >&2; exit 1;; esac
@@ -72,51 +80,6 @@ def lxd(driver: str, directory: Path) -> Iterator[Lxd]:
 
 def create_pool(server: Daemon, driver: str, config: dict[str, str]) -> None:
     server.call("POST", POOLS, {"name": "new", "driver": driver, "config": config}, timeout=120)
-
-
-def adopt(server: Daemon) -> None:
-    """Adopt all orphaned volumes, and check that none is left."""
-    server.command("adopt", "--yes")
-    assert server.get("/internal/cluster/status")["unknown"] == []
-
-
-def note(server: Daemon, pool: str) -> Path:
-    """Return a file in the custom volume `my-data`."""
-    return server.mounted / f"storage-pools/{pool}/custom/default_my-data/note"
-
-
-def set_state(server: Daemon, action: str) -> None:
-    server.put(f"{INSTANCES}/web-1/state", {"action": action, "force": True})
-
-
-def change_and_snapshot(server: Daemon, pool: str, file: Path) -> None:
-    """Give web-1 and my-data a snapshot `s-1` in which their notes are "first", and then change these to "later"."""
-    for text in ("first", "later"):
-        write(server, "web-1", "note", text.encode())
-        file.write_text(text)
-        server.patch(f"{INSTANCES}/web-1", {"config": {"user.note": text}})
-        if text == "first":
-            server.post(f"{INSTANCES}/web-1/snapshots", {"name": "s-1"})
-            server.post(f"{POOLS}/{pool}/volumes/custom/my-data/snapshots", {"name": "s-1"})
-
-
-def check_and_restore(server: Daemon) -> None:
-    """Check the results of `change_and_snapshot` in the pool `new`."""
-
-    def notes() -> tuple[Any, ...]:
-        config = server.get(f"{INSTANCES}/web-1")["config"]
-        return read(server, "web-1", "note"), note(server, "new").read_text(), config["user.note"]
-
-    assert (notes(), snapshots(server, "web-1")) == ((b"later", "later", "later"), ["s-1"])
-    server.put(f"{INSTANCES}/web-1", {"restore": "s-1"})
-    server.put(f"{POOLS}/new/volumes/custom/my-data", {"restore": "s-1"})
-    assert notes() == (b"first", "first", "first")
-
-
-def delete_all(server: Daemon) -> None:
-    for url in (f"{INSTANCES}/web-1", f"{POOLS}/new/volumes/custom/my-data", f"{POOLS}/new"):
-        server.delete(url)
-    within(60, "the loop file is deleted", lambda: not list(server.directory.glob("disks/*")))
 
 
 def listing(driver: str, source: str, field: str) -> list[str]:

@@ -59,6 +59,7 @@ ALLOWED_CALLS = {
     "drivers/storage/ceph/devices.py: (entry / name).read_text": "the kernel's list of devices",
     "drivers/storage/ceph/devices.py: os.open": "a block device",
     "drivers/storage/ceph/devices.py: run": "a block device",
+    "drivers/storage/ceph/devices.py: self.open": "a block device",
     "drivers/storage/ceph/driver.py: self._devices.open": "a block device",
     "drivers/storage/dir/driver.py: run": "mount and umount of a pool",
     "drivers/storage/relocation.py: partial.open": _OWN,
