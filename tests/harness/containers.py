@@ -11,7 +11,7 @@ class RunningContainer:
     """A container on the first member, managed through the second."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
-        self.api: Daemon = cluster[2]
+        self.api: Daemon = cluster[min(2, len(cluster.members))]
         self.holder: Daemon = cluster[1]
         self.name = name
         self.url = f"/1.0/containers/{name}"

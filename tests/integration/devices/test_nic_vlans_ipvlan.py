@@ -2,6 +2,7 @@
 
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -9,7 +10,7 @@ from tests.harness.api_paths import NETWORKS
 from tests.harness.bridges import QUIET, configure, inside, links, namespace_of, reaches, wait_until_reachable
 from tests.harness.containers import ContainerFactory
 from tests.harness.daemons import ApiError, Cluster
-from tests.harness.servers import host_of
+from tests.harness.servers import POOL, PREFIX, host_of
 
 NO_NIC = {"eth0": {"type": "none"}}
 
@@ -28,6 +29,17 @@ pytestmark = [
     pytest.mark.lab,
     pytest.mark.skipif(not _is_supported(), reason="this kernel lacks VLANs, bridge VLAN filtering, bonds or ipvlan"),
 ]
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path) -> Iterator[Cluster]:
+    """A cluster of one member without a bridge. Three members lose their quorum in the emulated lab."""
+    created = Cluster(directory / "c", 1, PREFIX + "c")
+    profile = {"name": "default", "devices": {"root": {"type": "disk", "path": "/", "pool": POOL["name"]}}}
+    try:
+        yield created.start().form(storage_pools=[POOL], profiles=[profile])
+    finally:
+        created.stop()
 
 
 @pytest.fixture
@@ -53,7 +65,7 @@ def lan(cluster: Cluster, host: str, make: ContainerFactory) -> Iterator[str]:
 
 @pytest.mark.extension("instance_nic_bridged_vlan")
 def test_bridged_nics_reach_only_their_vlans(cluster: Cluster, make: ContainerFactory, host: str) -> None:
-    cluster[2].post(NETWORKS, {"name": "trunk", "config": QUIET})
+    cluster[1].post(NETWORKS, {"name": "trunk", "config": QUIET})
     nic = {"type": "nic", "network": "trunk", "name": "lan0"}
     first = make(devices=NO_NIC | {"lan": nic | {"vlan": "2", "vlan.tagged": "3,5-7"}})
     second, one = make(devices=NO_NIC), namespace_of(first)
@@ -79,7 +91,7 @@ def test_bridged_nics_reach_only_their_vlans(cluster: Cluster, make: ContainerFa
     wait_until_reachable(other, "10.62.0.1")
     configure(host, "link del trunk")  # The daemon recreates the bridge and its ports' VLANs.
     wait_until_reachable(other, "10.62.0.1")
-    bridge = cluster[2].get(f"{NETWORKS}/trunk/state?target=m1")["bridge"]
+    bridge = cluster[1].get(f"{NETWORKS}/trunk/state?target=m1")["bridge"]
     assert (bridge["vlan_filtering"], bridge["vlan_default"]) == (True, 1)
 
     configure(host, "link add own up type bridge")
@@ -134,7 +146,7 @@ def test_nics_create_and_share_the_vlan_of_their_parent(cluster: Cluster, make: 
     )
     inside(cluster[1], "ip", "route", "add", "10.67.0.0/24", "dev", "card0.7")
     wait_until_reachable(lan, "10.67.0.41")
-    assert cluster[2].get(f"{NETWORKS}/card0.7/state?target=m1")["vlan"] == {"lower_device": "card0", "vid": 7}
+    assert cluster[1].get(f"{NETWORKS}/card0.7/state?target=m1")["vlan"] == {"lower_device": "card0", "vid": 7}
     box.add_devices(lan=nic | {"nictype": "ipvlan", "mode": "l2", "ipv4.address": "10.67.0.42"})
     wait_until_reachable(lan, "10.67.0.42")
     box.remove_devices("lan")
@@ -144,7 +156,7 @@ def test_nics_create_and_share_the_vlan_of_their_parent(cluster: Cluster, make: 
 def test_state_describes_a_bond(cluster: Cluster, host: str) -> None:
     bond = "link add team type bond mode balance-xor xmit_hash_policy layer2+3 miimon 100 updelay 200"
     configure(host, bond, "link add leg0 type veth peer leg1", "link set leg0 master team")
-    assert cluster[2].get(f"{NETWORKS}/team/state?target=m1")["bond"] == {
+    assert cluster[1].get(f"{NETWORKS}/team/state?target=m1")["bond"] == {
         "mode": "balance-xor",
         "transmit_policy": "layer2+3",
         "up_delay": 200,
