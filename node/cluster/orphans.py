@@ -91,7 +91,8 @@ class Orphans:
                 request=f"adopt {orphan.name}",
             )
             if storage.shared.is_shared(orphan.pool):  # It may not be active on any member.
-                await storage.driver(orphan.pool).activate(orphan.volume)
+                async with self._node.locks.hold_briefly(id):  # `backup.yaml` is written once it is mounted.
+                    await storage.driver(orphan.pool).activate(orphan.volume)
             if orphan.volume.kind is Kind.CONTAINER:
                 storage.link(orphan.volume.name, storage.container_path(orphan.pool, orphan.volume.name))
                 await self._containers.runner.reattach(id)

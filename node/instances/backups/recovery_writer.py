@@ -12,6 +12,7 @@ import trio
 
 from lxdnode.drivers.storage.base import BACKUP_YAML
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node.errors import error_message
@@ -124,8 +125,10 @@ class RecoveryWriter:
             text = await backup_format.write_config(view, expand(view, id), snapshots, pool, location)
         async with self._node.locks.hold_briefly(id):  # Otherwise the volume could be renamed or unmounted.
             if self._local_container(id) == container:  # After a change, this job is due again.
-                path = self._storage.container_path(container.pool, container.qualified_name) / BACKUP_YAML
-                await trio.to_thread.run_sync(recovery_files.write, path, text)
+                path = self._storage.container_path(container.pool, container.qualified_name)
+                # A file in the bare mount point would prevent the volume's release.
+                if not isinstance(self._storage.driver(container.pool), MountingDriver) or path.is_mount():
+                    await trio.to_thread.run_sync(recovery_files.write, path / BACKUP_YAML, text)
 
     async def _write_volumes(self, pool_id: str) -> None:
         view = self._node.store.view()
