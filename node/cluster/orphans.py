@@ -6,7 +6,7 @@ request.
 
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -40,6 +40,7 @@ from lxdnode.node.store.tables import Tx, View
 
 _HAS_IDENTITY = {"hwaddr", "ipv4.address", "ipv6.address", "host_name"}
 """The keys of a NIC that two containers cannot share."""
+_CUSTOM = (Kind.CUSTOM, Kind.CUSTOM_SNAPSHOT)
 
 
 class OrphanResult(msgspec.Struct):
@@ -95,7 +96,8 @@ class Orphans:
                 request=f"adopt {orphan.name}",
             )
             if storage.shared.is_shared(orphan.pool):  # It may not be active on any member.
-                await storage.driver(orphan.pool).activate(orphan.volume)
+                async with self._node.locks.hold_briefly(id):  # `backup.yaml` is written once it is mounted.
+                    await storage.driver(orphan.pool).activate(orphan.volume)
             if orphan.volume.kind is Kind.CONTAINER:
                 storage.link(orphan.volume.name, storage.container_path(orphan.pool, orphan.volume.name))
                 await self._containers.runner.reattach(id)
@@ -172,9 +174,14 @@ class Orphans:
             try:
                 driver = self._storage.driver(orphan.pool)
                 if isinstance(driver, RecoverableDriver) and orphan.pool not in descriptions:
-                    descriptions[orphan.pool] = await driver.descriptions()
+                    custom = [one.volume for one in volumes if one.pool == orphan.pool and one.volume.kind in _CUSTOM]
+                    descriptions[orphan.pool] = await driver.descriptions(custom)
                 text = descriptions.get(orphan.pool, {}).get(orphan.volume, b"")
-                async with driver.mounted(orphan.volume) as path:
+                container = Volume(Kind.CONTAINER, orphan.volume.name.partition("/")[0])
+                async with AsyncExitStack() as stack:
+                    if orphan.volume.kind is Kind.SNAPSHOT and _Orphan(orphan.pool, container) in volumes:
+                        await stack.enter_async_context(driver.mounted(container))  # For its `backup.yaml`.
+                    path = await stack.enter_async_context(driver.mounted(orphan.volume))
                     metadata[orphan] = await trio.to_thread.run_sync(
                         orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, projects, text
                     )

@@ -22,7 +22,7 @@ PACKAGES = (
     "api",
 )
 _BY_PATH = re.compile(
-    r"(^|\.)(open|open_file|read_text|read_bytes|write_text|write_bytes|walk|fwalk|truncate)$"
+    r"(^|\.)(open|open_directory|open_file|read_text|read_bytes|write_text|write_bytes|walk|fwalk|truncate)$"
     r"|^run$|^command\.run|^(subprocess|shutil)\.(?!which)|(run|open)_process$"
 )
 _CONFINED = re.compile(r"^(jail|root|files|state|templates)\.")
@@ -41,6 +41,7 @@ ALLOWED_CALLS = {
     "drivers/images/unpack.py: Path('/proc/self/uid_map').read_text": "the kernel's",
     "drivers/images/unpack.py: gzip.open": _TARBALL,
     "drivers/images/unpack.py: trio.open_file": _TARBALL,
+    "drivers/storage/rsync.py: subprocess.run": "prints rsync's help",
     "drivers/storage/archive.py: file.write_bytes": _OWN,
     "drivers/storage/archive.py: open": _TARBALL,
     "drivers/storage/archive.py: os.open": _TARBALL,
@@ -53,11 +54,14 @@ ALLOWED_CALLS = {
     "drivers/storage/btrfs/replicas.py: unfinished.write_text": "the same",
     "drivers/storage/btrfs/streams.py: command.run": "the top of a subvolume, of which the kernel makes a stream",
     "drivers/storage/btrfs/streams.py: command.running": "the same",
-    "drivers/storage/btrfs/subvolumes.py: os.open": "the top of a volume, and what holds volumes",
+    "drivers/storage/btrfs/nesting.py: open_directory": "the top of a volume",
+    "drivers/storage/btrfs/quotas.py: open_directory": "the top of a volume, and what holds volumes",
+    "drivers/storage/btrfs/subvolumes.py: open_directory": "the top of a volume, and what holds volumes",
     "drivers/storage/ceph/cli.py: run": "images of a Ceph cluster",
     "drivers/storage/ceph/devices.py: (entry / name).read_text": "the kernel's list of devices",
     "drivers/storage/ceph/devices.py: os.open": "a block device",
     "drivers/storage/ceph/devices.py: run": "a block device",
+    "drivers/storage/ceph/devices.py: self.open": "a block device",
     "drivers/storage/ceph/driver.py: self._devices.open": "a block device",
     "drivers/storage/dir/driver.py: run": "mount and umount of a pool",
     "drivers/storage/relocation.py: partial.open": _OWN,
@@ -99,6 +103,7 @@ ALLOWED_CALLS = {
     "node/storage/optimized_transfer.py: (path / BACKUP_YAML).write_bytes": "a new file, where nobody else writes",
     "node/storage/recovery_files.py: open": "a new file, where nobody else writes",
     "node/storage/recovery_files.py: os.open": "the same",
+    "node/storage/recovery_files.py: open_directory": "the top of a volume",
     "node/storage/recovery_files.py: path.open": "a regular file outside the root file system, which no container sees",
     "node/images/http_bodies.py: trio.open_file": _TARBALL,
     "node/images/files.py: os.open": _TARBALL,
