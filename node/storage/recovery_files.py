@@ -1,7 +1,8 @@
 """The descriptions from which custom volumes are recovered, and the conversion of LXD's `dir` and btrfs pools.
 
 A container's volume holds its own `backup.yaml`. A custom volume cannot, because its users see all its files, so each
-custom volume and snapshot is described in `custom-metadata/`, or on ZFS and LVM by the driver. All functions block.
+custom volume and snapshot is described in `custom-metadata/`, or on ZFS, LVM and Ceph by the driver.
+All functions block.
 """
 
 import os
@@ -14,6 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, is_directory
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.btrfs import subvolumes
@@ -127,7 +129,7 @@ def _convert_volume_snapshots(mount_point: Path, pool: Pool, parent: Path) -> No
 
 def _make_writable(path: Path) -> None:
     if subvolumes.is_subvolume(path):
-        with subvolumes.opened(path) as subvolume:
+        with open_directory(path) as subvolume:
             subvolumes.set_read_only(subvolume, False)
 
 
