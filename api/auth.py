@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.logins import is_local
 from lxdnode.node.errors import Forbidden
 
 REQUESTOR_HEADER = "x-lxd-node-author"
@@ -86,7 +87,7 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
         headers.append((CLIENT_HEADER.encode(), urlencode(client).encode()))
     if caller.projects is not None:
         headers.append((PROJECTS_HEADER.encode(), ",".join(sorted(caller.projects)).encode()))
-    if caller.session:
+    if caller.session and not is_local(caller.session):  # Only this member can check a local login.
         headers.append((SESSION_HEADER.encode(), caller.session.encode()))
     if caller.origin is not None:
         headers.append((ORIGIN_HEADER.encode(), caller.origin.encode("latin-1")))

@@ -32,13 +32,13 @@ _FEATURES = {
 
 
 async def confirm_forwarded(request: ApiRequest) -> None:
-    """Check that this member's trust store grants a certificate the access that the forwarding member claims for it.
+    """Check that this member grants a certificate or a login the access that the forwarding member claims.
 
     Raises:
-        Forbidden: The forwarding member has missed the certificate's removal or restriction.
+        Forbidden: The forwarding member has missed its removal or restriction.
     """
     caller, trust = request.caller, request.node.trust
-    if caller.member is not None and caller.certificate and not trust.is_still_trusted(caller):
+    if caller.member is not None and (caller.certificate or caller.session) and not trust.is_still_trusted(caller):
         await request.view()  # It may be this member that is behind.
         if not trust.is_still_trusted(caller):
             raise Forbidden

@@ -104,6 +104,11 @@ def raw(
     return response
 
 
+def redirect(path: str) -> Response:
+    """Return a 302 response that leads to a path on the same server. It does not depend on the Host header."""
+    return TrioResponse(b"", 302, headers={"Location": path})
+
+
 def error(code: int, message: str) -> Response:
     """Return an LXD error response with the given status and message.
 

@@ -12,6 +12,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.certificates import Certificate, CertificatePut, CertificatesPost
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.storage.keys import expiry_time
+from lxdnode.node.auth import logins
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.records import Certificate as Record
@@ -203,7 +204,10 @@ async def _change(request: ApiRequest, body: CertificatePut) -> Response:
             # The old certificate would leave the trust store, and the CA's signature would give it full access.
             if is_true(value_of(tx, 0, TRUST_CA)):
                 request.require_admin(f"replacing a certificate while {TRUST_CA} is set")
+            if request.caller.session:  # It would turn a login into permanent access.
+                request.require_admin("replacing a certificate from a browser login")
             certificate_db.renew(tx, old.fingerprint, der)
+            logins.revoke_all(tx, f"certificate:{old.fingerprint}")
         if restricted or is_renewed:
             tokens.revoke_issued_by(tx, f"certificate:{old.fingerprint}")
 
@@ -224,11 +228,12 @@ def _find(request: ApiRequest, view: View) -> Certificate:
 
 @blueprint.api_route("DELETE", "/1.0/certificates/<fingerprint>", permission=Permission.ADMIN, idempotent=True)
 async def delete_certificate(request: ApiRequest) -> Response:
-    """Remove a certificate from the trust store. This closes its connections and revokes the tokens that it issued."""
+    """Remove a certificate from the trust store. This closes its connections and revokes its tokens and logins."""
 
     def remove(tx: Tx) -> None:
         fingerprint = certificate_db.remove(tx, request.arguments["fingerprint"])
         tokens.revoke_issued_by(tx, f"certificate:{fingerprint}")
+        logins.revoke_all(tx, f"certificate:{fingerprint}")
 
     await request.transact(remove)
     return empty()

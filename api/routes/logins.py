@@ -14,7 +14,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth import logins
 from lxdnode.node.auth.records import Login
 from lxdnode.node.auth.trust import is_revoked
-from lxdnode.node.errors import Forbidden
+from lxdnode.node.errors import Forbidden, Unavailable
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
 from lxdnode.node.timeutil import to_datetime
 
@@ -39,11 +39,15 @@ class LoginInfo(msgspec.Struct):
 
 
 class LoginLink(msgspec.Struct):
-    """A new login link. `path` is to be appended to the address of any member."""
+    """A new login link. `path` is to be appended to the address of any member.
+
+    A `local` login is valid only on the member that issued it, until its daemon stops.
+    """
 
     id: str
     token: str
     path: str
+    local: bool
     expires_at: datetime
 
 
@@ -72,7 +76,10 @@ async def show_identity(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/logins", permission=Permission.CLIENT, response=list[LoginInfo])
 async def list_logins(request: ApiRequest) -> Response:
     """List the browser logins. A restricted client gets only its own."""
-    visible = sorted(logins.visible(await request.view(), request.caller).items(), key=lambda pair: pair[1].created_at)
+    known = request.node.trust.browser_logins.all(await request.view()).items()
+    visible = sorted(
+        (pair for pair in known if request.caller.owns(pair[1].author)), key=lambda pair: pair[1].created_at
+    )
     return sync([_render(id, login) if request.recursion else f"/1.0/logins/{id}" for id, login in visible])
 
 
@@ -82,10 +89,22 @@ def _render(id: str, login: Login) -> LoginInfo:
 
 @blueprint.api_route("POST", "/1.0/logins", permission=Permission.CLIENT, response=LoginLink)
 async def create_login(request: ApiRequest) -> Response:
-    """Create a single-use link that logs a browser in to the web UI with the caller's rights."""
+    """Create a single-use link that logs a browser in to the web UI with the caller's rights.
+
+    Without quorum, a caller on the Unix socket gets a `local` login.
+    """
+    caller = request.caller
+    if caller.session or caller.member is not None:  # The new login would outlive its expiry or revocation.
+        raise Forbidden('A browser login or a cluster member cannot create a login: run "lxd-node ui"')
     token, until = logins.new_secret(), _session_limit(request)
-    login = await request.transact(lambda tx: logins.create(tx, request.caller, token, until))
-    return sync(LoginLink(logins.id_of(token), token, f"/ui/#login={token}", to_datetime(login.expires_at)))
+    try:
+        login = await request.transact(lambda tx: logins.create(tx, caller, token, until))
+    except Unavailable:
+        if caller.peer.kind != "unix":  # This member may have missed the client's revocation.
+            raise
+        token, login = request.node.trust.browser_logins.create_local(caller, until)
+    id = logins.id_of(token)
+    return sync(LoginLink(id, token, f"/ui/#login={token}", logins.is_local(id), to_datetime(login.expires_at)))
 
 
 def _session_limit(request: ApiRequest) -> float:
@@ -105,7 +124,8 @@ def _session_limit(request: ApiRequest) -> float:
 async def redeem_login(request: ApiRequest) -> Response:
     """Exchange the token of a login link for a session. This works once, and only for this server's own pages."""
     token, view = (await request.json(RedeemPost)).token, await request.view()
-    login = logins.find(view, token, is_redeemed=False)
+    known = request.node.trust.browser_logins
+    login = known.find(view, token, is_redeemed=False)
     if (
         "origin" in request.headers
         or login is None
@@ -113,9 +133,12 @@ async def redeem_login(request: ApiRequest) -> Response:
     ):
         raise Forbidden(logins.INVALID_LINK)
     secret = logins.new_secret(logins.id_of(token))
-    redeemed = await request.node.store.transact(
-        lambda tx: logins.redeem(tx, token, secret), requestor=login.author, request=request.description
-    )
+    if logins.is_local(logins.id_of(token)):
+        redeemed = known.redeem_local(token, secret)
+    else:
+        redeemed = await request.node.store.transact(
+            lambda tx: logins.redeem(tx, token, secret), requestor=login.author, request=request.description
+        )
     return sync(Session(secret, to_datetime(redeemed.expires_at)))
 
 
@@ -123,5 +146,8 @@ async def redeem_login(request: ApiRequest) -> Response:
 async def revoke_login(request: ApiRequest) -> Response:
     """Revoke a login or an unused link, and close its connections. The ID `current` is the caller's own session."""
     id = request.caller.session if request.arguments["id"] == "current" else request.arguments["id"]
-    await request.transact(lambda tx: logins.revoke(tx, request.caller, id))
+    if logins.is_local(id):
+        request.node.trust.browser_logins.revoke_local(request.caller, id)
+    else:
+        await request.transact(lambda tx: logins.revoke(tx, request.caller, id))
     return empty()

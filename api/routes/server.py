@@ -9,7 +9,7 @@ from lxdnode.api.extensions import ADVERTISED
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, etag_of, sync
+from lxdnode.api.responses import empty, etag_of, redirect, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.server import ServerPut
 from lxdnode.drivers.hardware import inventory
@@ -25,7 +25,9 @@ blueprint = ApiBlueprint("server", __name__, needs_project=False)
 
 @blueprint.api_route("ANY", "/", permission=Permission.CLIENT, allow_untrusted=True)
 async def list_versions(request: ApiRequest) -> Response:
-    """List the supported API versions."""
+    """List the supported API versions. A browser is redirected to the web UI instead."""
+    if request.method == "GET" and "text/html" in request.headers.get("accept", ""):
+        return redirect("/ui/")
     return sync(["/1.0"])
 
 

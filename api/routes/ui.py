@@ -8,15 +8,21 @@ from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import raw
+from lxdnode.api.responses import raw, redirect
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import NotFound, Unavailable
 
 blueprint = ApiBlueprint("ui", __name__, needs_project=False)
 
 _BUILT = Path(__file__).parents[1] / "web" / "dist"
-_FILE = re.compile(r"icon\.svg|assets/[\w-]+\.(js|css)", re.ASCII)
-_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml", ".html": "text/html; charset=utf-8"}
+_FILE = re.compile(r"icon\.svg|licenses\.txt|assets/[\w.-]+\.(js|css)", re.ASCII)
+_TYPES = {
+    ".js": "text/javascript",
+    ".css": "text/css",
+    ".svg": "image/svg+xml",
+    ".html": "text/html; charset=utf-8",
+    ".txt": "text/plain; charset=utf-8",
+}
 _POLICY = (
     "default-src 'none'",
     "script-src 'self'",
@@ -32,9 +38,14 @@ _HEADERS = {
     "Content-Security-Policy": "; ".join(_POLICY),
     "Cross-Origin-Opener-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
-    "X-Content-Type-Options": "nosniff",
 }
 _NOT_BUILT = "The web UI was not built for this installation: run scripts/build-ui. The API works without it"
+
+
+@blueprint.api_route("GET", "/ui", permission=Permission.CLIENT, allow_untrusted=True)
+async def redirect_to_ui(request: ApiRequest) -> Response:
+    """Redirect to the web UI."""
+    return redirect("/ui/")
 
 
 @blueprint.api_route("GET", "/ui/", permission=Permission.CLIENT, allow_untrusted=True)

@@ -42,6 +42,11 @@ _PROTOCOL = b"sec-websocket-protocol"
 _UI_PROTOCOL = (_PROTOCOL, b"lxd-node")
 _LOGIN_OFFER = re.compile(rb"lxd-node, *bearer\.([\w.-]+)")
 """How a browser sends its login with a websocket request, where it cannot set headers."""
+_INERT = (
+    (b"x-content-type-options", b"nosniff"),
+    (b"content-security-policy", b"sandbox; default-src 'none'; frame-ancestors 'none'"),
+)
+"""Default response headers. A container's file that ran as a page or script could use the web UI's login."""
 _IGNORED = frozenset({b"sec-websocket-extensions", b"sec-websocket-protocol"})
 _NO_HANDSHAKE = (
     "A websocket request needs Connection: Upgrade, a Sec-WebSocket-Key, Sec-WebSocket-Version: 13, and no body"
@@ -113,6 +118,9 @@ class Protocol:
         if self._client.peer.kind == "tls" and not (known and known.is_admin and not known.session):
             caller = self._app.node.trust.authenticate(self._client.peer, headers)
             self._client.client = caller if caller and caller.member is None else None
+            if caller and caller.session and self._client.is_untrusted:
+                self._client.require_trust(caller)  # A browser has no certificate, but must not be evicted or slowed.
+                self._client.is_untrusted = False
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
             await self._create_websocket(request, scope)
             return
@@ -241,6 +249,9 @@ class Protocol:
         """ASGI `send`: write the response, sending its headers together with the first part of the body."""
         if message["type"] == "http.response.start":
             headers = [*message["headers"], date()]
+            if self._client.peer.kind == "tls":
+                present = {name for name, _value in headers}
+                headers += [header for header in _INERT if header[0] not in present]
             code = message["status"]
             self._pending_head = self._encode(h11.Response(status_code=code, reason=reason(code), headers=headers))
             return

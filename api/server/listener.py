@@ -21,6 +21,7 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.settings.keys import TRUSTED_PROXY, plain_address, trusted_proxies
 from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.trio_util import run_until
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -70,7 +71,7 @@ class Connection:
         self.is_upgraded = False
         """Whether the connection was upgraded to SFTP, which does not end by itself either."""
         self.is_untrusted = False
-        """Whether the client was untrusted when it connected."""
+        """Whether the client was untrusted when it connected, and has not shown a browser login since."""
         self.has_unread_request = False
         """Whether the connection is being closed before the client has finished sending its request."""
         self._shutting_down = shutting_down
@@ -220,7 +221,7 @@ class Server:
         Downloads, websockets and tokens are authenticated only once. The events websocket would keep revealing
         the secrets of other users' exec sessions. Runs until cancelled.
         """
-        is_still_trusted = self._app.node.trust.is_still_trusted
+        is_still_trusted, logins = self._app.node.trust.is_still_trusted, self._app.node.trust.browser_logins
         tables = (CERTIFICATES, METRICS_CERTIFICATES, PROJECTS, MEMBERS, SETTINGS, LOGINS)
         async with log.watch(*(table.name for table in tables)) as changes:
             while True:
@@ -230,7 +231,9 @@ class Server:
                 for token in self._app.node.operations.tokens():
                     if token.caller and not is_still_trusted(token.caller):
                         token.cancel()
-                await anext(changes)
+                local_change = logins.changed
+                with trio.move_on_after(logins.seconds_to_next_expiry(self._app.node.store.view())):
+                    await run_until(changes.__anext__, local_change.wait)
 
     async def drain(self, grace: float) -> None:
         """Close idle connections and websockets, and wait up to `grace` seconds for running requests.

@@ -1,14 +1,17 @@
 """Browser logins: single-use links that are exchanged for session secrets.
 
-Tokens and secrets have the form `ID.RANDOM`. The database has only their hashes.
+Tokens and secrets have the form `ID.RANDOM`. Only their hashes are kept: in the database, or for a local login, which
+is made without quorum, in the memory of one daemon.
 """
 
 import hashlib
 import hmac
+import math
 import secrets
 import time
 
 import msgspec
+import trio
 
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.auth.records import LOGINS, Login
@@ -21,6 +24,7 @@ LINK_LIFETIME = 3600.0
 """Seconds for which a link can be used."""
 _SCHEMA_VERSION = 4
 _MAX_PER_AUTHOR = 100
+_LOCAL = "local-"
 INVALID_LINK = 'This login link is invalid, has expired or has been used. Get a new one with "lxd-node ui"'
 
 
@@ -34,64 +38,124 @@ def id_of(secret: str) -> str:
     return secret.partition(".")[0]
 
 
+def is_local(id: str) -> bool:
+    """Return whether an ID is that of a login which only one daemon knows."""
+    return id.startswith(_LOCAL)
+
+
 def _hash(secret: str) -> str:
     return hashlib.sha256(secret.encode(errors="replace")).hexdigest()
 
 
-def find(view: View, secret: str, *, is_redeemed: bool) -> Login | None:
-    """Return the unexpired login that has a session secret or, unless `is_redeemed`, a link's token, or None."""
-    login = view.get(LOGINS, id_of(secret))
-    if login is None or login.is_redeemed != is_redeemed or login.expires_at <= time.time():
+def unexpired(login: Login | None) -> Login | None:
+    """Return a login unless it has expired."""
+    return login if login is not None and login.expires_at > time.time() else None
+
+
+def _matching(login: Login | None, secret: str, is_redeemed: bool) -> Login | None:
+    if login is None or not unexpired(login) or login.is_redeemed != is_redeemed:
         return None
     return login if hmac.compare_digest(login.secret_hash, _hash(secret)) else None
 
 
-def visible(view: View, caller: Caller) -> dict[str, Login]:
-    """Return the unexpired logins that a caller may see and revoke, by ID."""
+def _link(caller: Caller, token: str, session_until: float) -> Login:
     now = time.time()
-    return {id: login for id, login in view.all(LOGINS) if login.expires_at > now and caller.owns(login.author)}
+    return Login(caller.author, _hash(token), now, min(now + LINK_LIFETIME, session_until), session_until, caller.login)
+
+
+def _redeemed(link: Login | None, token: str, secret: str) -> Login:
+    if (link := _matching(link, token, is_redeemed=False)) is None:
+        raise Forbidden(INVALID_LINK)
+    return msgspec.structs.replace(link, secret_hash=_hash(secret), is_redeemed=True, expires_at=link.session_until)
+
+
+class BrowserLogins:
+    """Looks up logins of both kinds, and holds this daemon's local logins."""
+
+    def __init__(self) -> None:
+        self._local: dict[str, Login] = {}
+        self.changed = trio.Event()
+        """Set and replaced when a local login changes."""
+
+    def get(self, view: View, id: str) -> Login | None:
+        """Return the unexpired login with an ID, or None."""
+        return unexpired(self._local.get(id) if is_local(id) else view.get(LOGINS, id))
+
+    def find(self, view: View, secret: str, *, is_redeemed: bool) -> Login | None:
+        """Return the unexpired login that has a session secret or, unless `is_redeemed`, a link's token, or None."""
+        return _matching(self.get(view, id_of(secret)), secret, is_redeemed)
+
+    def all(self, view: View) -> dict[str, Login]:
+        """Return the unexpired logins by ID."""
+        return {id: login for id, login in (*view.all(LOGINS), *self._local.items()) if unexpired(login)}
+
+    def seconds_to_next_expiry(self, view: View) -> float:
+        """Return the time until the next login expires, which is infinite if there is none."""
+        return max(min((login.expires_at for login in self.all(view).values()), default=math.inf) - time.time(), 0)
+
+    def create_local(self, caller: Caller, session_until: float) -> tuple[str, Login]:
+        """Create a local login link, and return its token and its record."""
+        token = new_secret(_LOCAL + secrets.token_hex(8))
+        self._set(id_of(token), login := _link(caller, token, session_until))
+        return token, login
+
+    def redeem_local(self, token: str, secret: str) -> Login:
+        """Replace a local link's token with a session's secret, or raise Forbidden."""
+        self._set(id_of(token), login := _redeemed(self._local.get(id_of(token)), token, secret))
+        return login
+
+    def revoke_local(self, caller: Caller, id: str) -> None:
+        """Delete a local login that a caller may see, or raise NotFound."""
+        _check_visible(self._local.get(id), caller)
+        self._set(id, None)
+
+    def _set(self, id: str, login: Login | None) -> None:
+        self._local = {key: kept for key, one in (self._local | {id: login}).items() if (kept := unexpired(one))}
+        self.changed.set()
+        self.changed = trio.Event()
 
 
 def create(tx: Tx, caller: Caller, token: str, session_until: float) -> Login:
     """Record a login link for a caller, and delete the expired logins.
 
     Raises:
-        Forbidden: The caller is itself using a login, which could then outlive its expiry and its revocation.
-        Invalid: The caller has too many logins.
+        Invalid: The caller has too many logins, or some members run an older release.
     """
-    if caller.session or caller.author.startswith("member:"):
-        raise Forbidden('A browser login cannot create another one: run "lxd-node ui"')
     require_schema_version(tx, _SCHEMA_VERSION, "Browser logins")
-    now, own = time.time(), 0
+    own = 0
     for id, other in list(tx.peek.all(LOGINS)):
-        if other.expires_at <= now:
-            tx.delete(LOGINS, id)
-        else:
+        if unexpired(other):
             own += other.author == caller.author
+        else:
+            tx.delete(LOGINS, id)
     if own >= _MAX_PER_AUTHOR:
-        raise Invalid(f"You have {own} logins: revoke some first")
-    login = Login(
-        caller.author, _hash(token), now, min(now + LINK_LIFETIME, session_until), session_until, caller.login
-    )
-    tx.put(LOGINS, id_of(token), login)
+        raise Invalid(f'Cannot create a login: you already have {own}. Revoke some with "lxd-node ui revoke"')
+    tx.put(LOGINS, id_of(token), login := _link(caller, token, session_until))
     tx.event("login-created", lifecycle_events.url("logins", id_of(token)))
     return login
 
 
 def redeem(tx: Tx, token: str, secret: str) -> Login:
     """Replace a link's token with a session's secret, or raise Forbidden."""
-    if (login := find(tx, token, is_redeemed=False)) is None:
-        raise Forbidden(INVALID_LINK)
-    login = msgspec.structs.replace(login, secret_hash=_hash(secret), is_redeemed=True, expires_at=login.session_until)
-    tx.put(LOGINS, id_of(token), login)
+    tx.put(LOGINS, id_of(token), login := _redeemed(tx.get(LOGINS, id_of(token)), token, secret))
     tx.event("login-redeemed", lifecycle_events.url("logins", id_of(token)))
     return login
 
 
-def revoke(tx: Tx, caller: Caller, id: str) -> None:
-    """Delete a login that a caller may see, or raise NotFound."""
-    login = tx.get(LOGINS, id)
+def _check_visible(login: Login | None, caller: Caller) -> None:
     if login is None or not caller.owns(login.author):
         raise NotFound("Login not found")
+
+
+def revoke(tx: Tx, caller: Caller, id: str) -> None:
+    """Delete a login that a caller may see, or raise NotFound."""
+    _check_visible(tx.get(LOGINS, id), caller)
     tx.delete(LOGINS, id)
     tx.event("login-deleted", lifecycle_events.url("logins", id))
+
+
+def revoke_all(tx: Tx, author: str = "") -> None:
+    """Delete all logins, or those of one requestor, so that they stay invalid even if it is trusted again later."""
+    for id, login in list(tx.all(LOGINS)):
+        if author in ("", login.author):
+            tx.delete(LOGINS, id)

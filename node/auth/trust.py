@@ -13,8 +13,8 @@ import trio
 from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
-from lxdnode.node.auth import logins
 from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
 from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
@@ -140,6 +140,7 @@ class Authenticator:
         self._store = store
         self._settings = settings
         self._logins = logins
+        self.browser_logins = BrowserLogins()
 
     def authenticate(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None:
         """Authenticate a request, returning the trusted caller or None.
@@ -174,9 +175,9 @@ class Authenticator:
 
     def _authenticate_session(self, peer: Peer, secret: str) -> Caller | None:
         view = self._store.view()
-        if (login := logins.find(view, secret, is_redeemed=True)) is None:
+        if (login := self.browser_logins.find(view, secret, is_redeemed=True)) is None:
             return None
-        session = logins.id_of(secret)
+        session = id_of(secret)
         caller = Caller(peer=peer, trusted=True, author=login.author, login=login.candid_revision, session=session)
         if caller.certificate:
             caller = msgspec.structs.replace(caller, projects=allowed_projects(view, caller.certificate))
@@ -204,9 +205,12 @@ class Authenticator:
     def is_still_trusted(self, caller: Caller) -> bool:
         """Return whether the caller of a running websocket or operation still has all the access that it had.
 
-        Expiry of a login or certificate does not count, because it would interrupt long-running shells.
+        Expiry of a Candid login or a certificate does not count, because it would interrupt long-running shells. That
+        of a browser login does: it could not be revoked any more.
         """
         if self._has_lost_membership(caller):  # That member could have claimed any requestor.
+            return False
+        if is_local(caller.session) and self.browser_logins.get(self._store.view(), caller.session) is None:
             return False
         if caller.author.startswith("member:"):
             return self.member_of(caller.peer.fingerprint) != 0
@@ -328,7 +332,7 @@ def allowed_projects(view: View, fingerprint: str) -> frozenset[str] | None:
 
 
 def _is_caller_revoked(caller: Caller, view: View) -> bool:
-    if caller.session and view.get(LOGINS, caller.session) is None:
+    if caller.session and not is_local(caller.session) and not unexpired(view.get(LOGINS, caller.session)):
         return True
     return not _is_origin_allowed(caller.origin, view) or is_revoked(view, caller.author, caller.login, caller.projects)
 

@@ -1,20 +1,86 @@
-"""The `lxd-node ui` command."""
+"""The `lxd-node ui` commands, which create, list and revoke logins to the web UI."""
+
+import os
+import socket
+from contextlib import suppress
+from typing import Any
+from urllib.parse import quote
 
 import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import format_option, show
 from lxdnode.node.settings.keys import with_port
 
+_LOCAL_NOTE = (
+    "This member cannot write to the cluster database, probably for lack of quorum. The login is therefore valid only "
+    "on this member, and only until its daemon restarts."
+)
 
-@click.command()
+
+@click.group(invoke_without_command=True)
 @directory_option
 @click.option("--address", metavar="HOST[:PORT]", help="The address at which your browser reaches this server.")
-def ui(directory: str | None, address: str | None) -> None:
+@click.pass_context
+def ui(context: click.Context, /, directory: str | None, address: str | None) -> None:
     """Print a link that logs a browser in to the web UI as an administrator. It works once, within an hour."""
+    if context.invoked_subcommand:
+        context.obj = directory
+        return
     client = Client(state_directory(directory))
-    addresses = client.request("GET", "/1.0")["environment"]["addresses"]
-    if not (address or addresses):
+    own = _own_address(client.request("GET", "/1.0"))
+    link = client.request("POST", "/1.0/logins")
+    if link["local"]:
+        click.echo(_LOCAL_NOTE, err=True)
+    click.echo(f"https://{with_port(address) if address else own}{link['path']}")
+
+
+def _own_address(server: dict[str, Any]) -> str:
+    """Return the host:port of the API that the user's browser most likely reaches."""
+    addresses: list[str] = server["environment"]["addresses"]
+    if not addresses:
+        if wildcard := server["config"].get("core.https_address"):
+            return f"localhost:{with_port(wildcard).rpartition(':')[2]}"
+        if cluster_address := server["config"].get("cluster.https_address"):
+            return with_port(cluster_address)
         raise ApiError("this server does not listen on the network. Run: lxc config set core.https_address :8443")
-    path = client.request("POST", "/1.0/logins")["path"]
-    click.echo(f"https://{with_port(address) if address else addresses[0]}{path}")
+    # The first address of a wildcard listener may be that of a bridge for containers.
+    by_host = {address.rpartition(":")[0].strip("[]"): address for address in addresses}
+    preferred = [*os.environ.get("SSH_CONNECTION", "").split()[2:3], _default_source_address()]
+    return next((by_host[host] for host in preferred if host in by_host), addresses[0])
+
+
+def _default_source_address() -> str:
+    """Return the IPv4 address that this host uses for its default route, or "". No packet is sent."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
+        probe.connect(("203.0.113.1", 9))
+        return str(probe.getsockname()[0])
+    return ""
+
+
+@ui.command("list")
+@directory_option
+@format_option
+@click.pass_obj
+def list_logins(outer_directory: str | None, /, directory: str | None, style: str) -> None:
+    """List the logins to the web UI, including the links that have not been used yet."""
+    logins = Client(state_directory(directory or outer_directory)).request("GET", "/1.0/logins?recursion=1")
+    if style == "table":
+        logins = [login | {key: login[key][:19] for key in ("created_at", "expires_at")} for login in logins]
+    show(logins, ("id", "author", "redeemed", "created_at", "expires_at"), style)
+
+
+@ui.command()
+@directory_option
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--all", "everything", is_flag=True, help="Revoke every login that `ui list` shows.")
+@click.pass_obj
+def revoke(outer_directory: str | None, /, directory: str | None, ids: tuple[str, ...], everything: bool) -> None:
+    """Revoke logins to the web UI, and close their terminals and event streams."""
+    if bool(ids) == everything:
+        raise click.UsageError("Give either IDs or --all")
+    client = Client(state_directory(directory or outer_directory))
+    urls = client.request("GET", "/1.0/logins") if everything else [f"/1.0/logins/{quote(id, safe='')}" for id in ids]
+    for url in sorted(urls, reverse=True):  # Local logins come first, because they need no quorum.
+        client.request("DELETE", url)

@@ -12,6 +12,7 @@ from typing import NoReturn
 import msgspec
 import trio
 
+from lxdnode.node.auth import logins
 from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
@@ -274,6 +275,7 @@ class Recovery:
         assert own is not None, "a database contains its own member"
         self._resources.remove_other_members(tx, own.number, is_stale=self._node.watermark.is_ahead and not is_backup)
         tx.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
+        logins.revoke_all(tx)  # This database may lack their revocation.
 
     def _adapt_backup(self, tx: Tx, present: View) -> None:
         """Adapt the records of a backup to this server's current state.

@@ -7,6 +7,7 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.node.auth import logins
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
@@ -62,6 +63,8 @@ class MemberRemovals:
             if (joiner := member_db.joining(tx, name)) is None:
                 return False
             self.discard_join(tx, joiner.number)
+            if force:
+                logins.revoke_all(tx)
             if force and (renewed := self._new_cluster_keypair(joiner)):
                 member_db.check_upgraded(member_db.members(tx))
                 member_db.set_cluster_keypair(tx, renewed)
@@ -152,6 +155,8 @@ class MemberRemovals:
                     manager.check_removable(tx, departing.number)
                 if with_all:
                     manager.remove_member(tx, departing.number)
+            if force:  # The member could have written logins in anyone's name.
+                logins.revoke_all(tx)
             if renewed is not None:
                 member_db.set_cluster_keypair(tx, renewed)
 

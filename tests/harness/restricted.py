@@ -6,7 +6,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -21,14 +21,18 @@ from tests.harness.servers import host_of
 
 
 class Client:
-    """A TLS client with the key pair at `pair`.crt and `pair`.key, which sends `headers` with every request."""
+    """A TLS client with the key pair at `pair`.crt and `pair`.key, which sends `headers` with every request.
 
-    def __init__(self, pair: Path, fingerprint: str = "", headers: Mapping[str, str] = {}) -> None:
+    Without `pair` it presents no certificate, like a browser.
+    """
+
+    def __init__(self, pair: Path = Path(), fingerprint: str = "", headers: Mapping[str, str] = {}) -> None:
         self.pair, self.fingerprint, self.headers = pair, fingerprint, dict(headers)
         self._idle: dict[str, HTTPConnection] = {}
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
-        self._context.load_cert_chain(f"{pair}.crt", f"{pair}.key")
+        if pair.name:
+            self._context.load_cert_chain(f"{pair}.crt", f"{pair}.key")
 
     @classmethod
     def generate(cls, directory: Path) -> "Client":
@@ -128,9 +132,15 @@ class Client:
         assert done.returncode == 0, f"lxc {' '.join(argv)}: {done.stderr}"
         return done.stdout
 
-    @contextmanager
-    def events(self, member: Daemon, query: str) -> Iterator[Iterator[Any]]:
+    def events(self, member: Daemon, query: str) -> AbstractContextManager[Iterator[Any]]:
         """Connect to /1.0/events, and yield an iterator over the events that ends when the server disconnects."""
+        return self.websocket(member, f"/1.0/events?{query}")
+
+    @contextmanager
+    def websocket(self, member: Daemon, path: str) -> Iterator[Iterator[Any]]:
+        """Open a websocket, and yield an iterator over its messages. A login is offered as a browser does it."""
+        secret = self.headers.get("Authorization", "").removeprefix("Bearer ")
+        offered = ["lxd-node", f"bearer.{secret}"] if secret else []
         protocol = WSConnection(ConnectionType.CLIENT)
 
         def receive() -> Iterator[Any]:
@@ -149,7 +159,7 @@ class Client:
                         text = ""
 
         with self.connect(member) as stream:
-            stream.sendall(protocol.send(Request(member.address, f"/1.0/events?{query}")))
+            stream.sendall(protocol.send(Request(member.address, path, subprotocols=offered)))
             received = receive()
             assert isinstance(next(received), AcceptConnection)
             yield received

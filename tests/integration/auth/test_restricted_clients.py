@@ -44,10 +44,12 @@ ROUTES = [route for route in routes.declarations() if route.method != ANY and "/
 UNTRUSTED = re.compile(
     r"GET /(1\.0|healthz|readyz|1\.0/images(/<fingerprint>(/export)?|/aliases/.*)?|1\.0/operations/<id>/websocket)"
     r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch)"
+    r"|GET /ui.*|POST /1\.0/logins/redeem"
 )
 WITHOUT_PROJECT = re.compile(
     r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)|1\.0/projects)"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
+    r"|GET /(ui.*|1\.0/(identity|logins))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
 )
 IN_PROJECT = re.compile(
     r"\w+ /1\.0/(instances|images|profiles|storage-pools/<pool>/volumes).*"
@@ -155,7 +157,7 @@ def test_every_route_confines_restricted_client(cluster: Cluster, tenant: Client
         missing = send(client, member, route, "missing", MARK)
         assert (
             (status, text.replace(FOREIGN, "missing")) == missing
-            or route.path == "/internal/transaction"
+            or route.path in ("/internal/transaction", "/1.0/logins")
             or route.path.startswith("/1.0/cluster")
         ), name
         assert (status != 403) == bool(WITHOUT_PROJECT.fullmatch(name)), name
