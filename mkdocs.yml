@@ -37,6 +37,7 @@ nav:
       - backups-and-moves.md
       - operations.md
   - Operating:
+      - web-ui.md
       - monitoring.md
       - troubleshooting.md
       - maintenance.md
