@@ -5,13 +5,15 @@ The demo uses the test harness, so the tests cover the way it starts daemons.
 
 import argparse
 import hashlib
+import socket
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 from tests.harness import lxcfs
-from tests.harness.daemons import LXD_NODE, Cluster, Daemon
+from tests.harness.daemons import LXD_NODE, Cluster, Daemon, processes_of, within
+from tests.harness.namespaces import Host
 
 DEFAULT = Path("/var/lib/lxd-node-demo")
 NETWORK = "10.94.0"
@@ -33,6 +35,7 @@ def main() -> None:
         _form(members)
     _launch(members)
     _print_next_steps(members, options.dir)
+    _print_login_link(members[0])
 
 
 def _parse() -> argparse.Namespace:
@@ -140,6 +143,55 @@ def _print_next_steps(members: list[Daemon], directory: Path) -> None:
     print(f"Stop:    scripts/run --stop{option}")
 
 
+def _print_login_link(member: Daemon) -> None:
+    """Make a member's API reachable from this host, and print a link to its web UI."""
+    options = []
+    if member.host is not None:
+        options = ["--address", _start_relay(member, member.host)]
+    elif not member.get("/1.0")["config"].get("core.https_address"):
+        with _listen_on_loopback() as probe:
+            address = "{}:{}".format(*probe.getsockname())
+        member.patch("/1.0", {"config": {"core.https_address": address}})
+    print(f"Web UI:  {' '.join([str(LXD_NODE), 'ui', '--dir', str(member.directory), *options])}     prints more links")
+    print("         This one works once. Accept the self-signed certificate, and from elsewhere use ssh -L:")
+    print(f"         {member.command('ui', *options).stdout.decode().strip()}")
+
+
+def _listen_on_loopback() -> socket.socket:
+    """Listen on the API's usual port, or on any port if that is in use."""
+    try:
+        return socket.create_server(("127.0.0.1", 8443))
+    except OSError:
+        return socket.create_server(("127.0.0.1", 0))
+
+
+def _relay(directory: Path) -> Daemon:
+    """Return the stand-in whose environment marks a demo's relay, so that `clean_up` finds that process."""
+    return Daemon(directory / "relay")
+
+
+def _start_relay(member: Daemon, host: Host) -> str:
+    """Relay a loopback port of this host to a member in its namespace, and return that address.
+
+    A route to the members would conflict with other demos, which have the same addresses.
+    """
+    relay = _relay(member.directory.parent)
+    relay.clean_up()
+    within(10, "the previous relay has ended", lambda: not processes_of(relay.directory))
+    with _listen_on_loopback() as listening, open(f"{relay.directory}.log", "ab") as log:
+        subprocess.Popen(
+            [*host.enter, sys.executable, "-m", "scripts.relay", str(listening.fileno()), *member.address.split(":")],
+            cwd=_ROOT,
+            env=relay.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=[listening.fileno()],
+            start_new_session=True,
+        )
+        return "{}:{}".format(*listening.getsockname())
+
+
 def stop(directory: Path) -> None:
     """Stop the daemons and containers, and remove the bridges and namespaces. The data is kept."""
     members = sorted(path for path in directory.glob("m[0-9]*") if path.is_dir() and "." not in path.name)
@@ -150,6 +202,7 @@ def stop(directory: Path) -> None:
             if done.returncode:
                 print(f"{path.name} did not shut down cleanly; killing its remaining processes", file=sys.stderr)
         member.clean_up()
+    _relay(directory).clean_up()
     _cluster(directory, 0).switch.down()
     lxcfs.stop(directory)
 

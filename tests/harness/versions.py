@@ -35,7 +35,12 @@ def release(target: Path, commit: str = RELEASE) -> Path:
 def patch_release(target: Path) -> Path:
     """Copy the current source into `target` with a higher version number and the same schema version."""
     for package in _PACKAGES:
-        shutil.copytree(ROOT / package, target / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(
+            ROOT / package,
+            target / package,
+            symlinks=True,
+            ignore=shutil.ignore_patterns("__pycache__", "node_modules"),
+        )
     _edit(target / "node/version.py", f'\nVERSION = "{VERSION}"\n', f'\nVERSION = "{NEXT_VERSION}"\n')
     return target
 

@@ -1,5 +1,6 @@
 """The demo cluster of `scripts/run`."""
 
+import json
 import os
 import re
 import subprocess
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Daemon, scaled_timeout, within
+from tests.harness.daemons import Daemon, processes_of, scaled_timeout, within
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +46,9 @@ def test_stop_leaves_another_demo_running(directory: Path) -> None:
         assert output.count("RUNNING") == 2
         namespace = Path(re.findall(r"--net=(\S+)", output)[0])
         assert namespace not in before
+        address, token = output.split()[-1].split("/ui/#login=")
+        redeem = ["curl", "-fsk", "--noproxy", "*", f"{address}/1.0/logins/redeem", "-d", json.dumps({"token": token})]
+        assert b'"secret"' in subprocess.run(redeem, capture_output=True, check=True).stdout
         demo(other, "--stop")
         assert namespace.exists()
         assert Daemon(running / "m1").lxc("exec", "demo2", "hostname").stdout == b"demo2\n"
@@ -52,4 +56,4 @@ def test_stop_leaves_another_demo_running(directory: Path) -> None:
         within(scaled_timeout(20), "demo1 reaches demo2 by name", lambda: Daemon(running / "m1").lxc(*ping))
     finally:
         demo(running, "--stop")
-    assert not namespace.exists()
+    assert not namespace.exists() and not processes_of(running / "relay")

@@ -123,7 +123,12 @@ def calls(module: Path) -> Iterator[str]:
 
 
 def test_unconfined_file_access_matches_allowlist() -> None:
-    modules = [module for package in PACKAGES for module in sorted((TOP / package).rglob("*.py"))]
+    modules = [
+        module
+        for package in PACKAGES
+        for module in sorted((TOP / package).rglob("*.py"))
+        if "node_modules" not in module.parts
+    ]
     result = {call for module in modules for call in calls(module)}
     assert len(modules) > 100
     assert sorted(result - ALLOWED_CALLS.keys()) == []
