@@ -94,7 +94,7 @@ async def create_login(request: ApiRequest) -> Response:
     Without quorum, a caller on the Unix socket gets a `local` login.
     """
     caller = request.caller
-    if caller.session or caller.member is not None:  # The new login would outlive its expiry or revocation.
+    if caller.session or caller.author.startswith("member:"):  # The new login would outlive its requestor.
         raise Forbidden('A browser login or a cluster member cannot create a login: run "lxd-node ui"')
     token, until = logins.new_secret(), _session_limit(request)
     try:

@@ -47,9 +47,9 @@ UNTRUSTED = re.compile(
     r"|GET /ui.*|POST /1\.0/logins/redeem"
 )
 WITHOUT_PROJECT = re.compile(
-    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)|1\.0/projects)"
+    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
-    r"|GET /(ui.*|1\.0/(identity|logins))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
+    r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
 )
 IN_PROJECT = re.compile(
     r"\w+ /1\.0/(instances|images|profiles|storage-pools/<pool>/volumes).*"
