@@ -3,7 +3,7 @@
 import { Component, type ReactNode, useEffect, useState } from "react";
 import { Link, NavLink, Navigate, Route, Routes, useLocation, useNavigate } from "react-router-dom";
 import { call, query, session } from "./api/client";
-import { messageOf, useApi, useEventStream, useLive } from "./api/live";
+import { messageOf, useApi, useEventStream, useLive, useOperations } from "./api/live";
 import type { Identity, Named, Server } from "./api/types";
 import { Action, Toasts } from "./components/actions";
 import { Empty, Load, Notice, Page, Select } from "./components/basics";
@@ -59,6 +59,12 @@ const ROUTES: Record<string, ReactNode> = {
 const OF_PROJECT = ["Instances", "Images", "Profiles", "Volumes", "Operations"];
 const OF_SERVER = ["Cluster", "Networks", "Pools", "Projects", "Certificates", "History", "Settings"];
 const FOR_ADMINS = ["Cluster", "Certificates", "History", "Settings"];
+const isForAdmins = (path: string) => FOR_ADMINS.some((title) => path.startsWith(title.toLowerCase()));
+const FORBIDDEN = (
+  <Page title="Not allowed">
+    <Empty title="This page is for administrators">Your login is restricted to some projects.</Empty>
+  </Page>
+);
 const THEME = "lxd-node.theme";
 
 export function applyTheme(theme = localStorage.getItem(THEME) ?? ""): void {
@@ -71,7 +77,8 @@ export function Layout({ server }: { server: Server }) {
   const identity = useApi<Identity>("/1.0/identity");
   const projects = useApi<Named[]>("/1.0/projects?recursion=1");
   const [chosen] = useParameter("project");
-  const { pathname } = useLocation();
+  const { pathname, search } = useLocation();
+  useEffect(() => void scrollTo(0, 0), [pathname]);
   const names = projects.data?.map((project) => project.name) ?? [];
   const project = chosen || (names.includes("default") ? "default" : (names[0] ?? "default"));
   const isClustered = server.environment?.server_clustered ?? false;
@@ -88,9 +95,12 @@ export function Layout({ server }: { server: Server }) {
               <Connection />
               <Boundary key={project} resetOn={pathname}>
                 <Routes>
-                  <Route index element={<Navigate to={admin ? "/cluster" : "/instances"} replace />} />
+                  <Route
+                    index
+                    element={<Navigate to={{ pathname: admin ? "/cluster" : "/instances", search }} replace />}
+                  />
                   {Object.entries(ROUTES).map(([path, element]) => (
-                    <Route key={path} path={path} element={element} />
+                    <Route key={path} path={path} element={admin || !isForAdmins(path) ? element : FORBIDDEN} />
                   ))}
                 </Routes>
               </Boundary>
@@ -107,9 +117,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
   const { link, project, isAdmin, isClustered } = useScope();
   const { pathname } = useLocation();
   const navigate = useNavigate();
-  const running = useLive(
-    (live) => [...live.operations.values()].filter((one) => isRunning(one) && one.class === "task").length,
-  );
+  const running = useOperations(project).filter((one) => isRunning(one) && one.class === "task").length;
   const [isOpen, setOpen] = useState(false);
   useEffect(() => setOpen(false), [pathname]);
   const section = pathname.split("/")[1];
@@ -159,7 +167,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
             ]}
           />
           <small className="muted">
-            {format.author(author)} on {member}
+            {format.shorten(author)} on {member}
           </small>
           {session.get() && <Action label="Log out" run={logOut} />}
         </div>
@@ -182,7 +190,7 @@ function Connection() {
   if (!health || health.has_quorum) return null;
   return (
     <Notice kind="bad">
-      <strong>The cluster has no quorum.</strong> The data shown may be stale, and nothing can be changed.{" "}
+      <strong>The cluster has no quorum.</strong> The data shown may be stale, and the configuration cannot be changed.{" "}
       {health.missing.length ? `Missing members: ${health.missing.join(", ")}.` : "A leader is being elected."}
     </Notice>
   );

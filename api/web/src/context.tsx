@@ -1,7 +1,7 @@
 /** What every page needs to know: the user, the server and the selected project. */
 
 import { createContext, useContext } from "react";
-import { useSearchParams } from "react-router-dom";
+import { useLocation, useSearchParams } from "react-router-dom";
 import { query } from "./api/client";
 import { useApi } from "./api/live";
 import type { Member } from "./api/types";
@@ -23,6 +23,11 @@ export function useScope() {
       query(url, { project: scope.project, ...more }),
     link: (url: string) => query(url, { project: scope.project === "default" ? undefined : scope.project }),
   };
+}
+
+/** Return the names in the page's path, after its section. The router's `useParams` would read "a%2Fb" as "a/b". */
+export function useNames(): string[] {
+  return useLocation().pathname.split("/").slice(2).map(decodeURIComponent);
 }
 
 /** A state that is kept in the page's URL, so that it can be linked to. */

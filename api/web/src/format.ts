@@ -25,8 +25,8 @@ export function count(number: number, noun: string): string {
   return `${number} ${noun}${number === 1 ? "" : "s"}`;
 }
 
-/** Shorten the fingerprint in an author such as `certificate:FINGERPRINT`. */
-export function author(text: string): string {
+/** Shorten the fingerprint in a text such as `certificate:FINGERPRINT`. */
+export function shorten(text: string): string {
   return text.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/, "$1");
 }
 

@@ -1,11 +1,15 @@
 /** Cached API reads, and the event stream that keeps them current. Nothing here polls. */
 
-import { QueryClient, useQuery } from "@tanstack/react-query";
+import { type Query, QueryCache, QueryClient, useQuery } from "@tanstack/react-query";
 import { useEffect, useSyncExternalStore } from "react";
 import { ApiError, get, query, socket } from "./client";
 import type { Health, Operation } from "./types";
 
 export const cache = new QueryClient({
+  queryCache: new QueryCache({
+    // The login may have expired, which GET /1.0 then tells.
+    onError: (error, entry) => void (hasStatus(error, 403) && entry.queryKey[0] !== "/1.0" && refresh("/1.0?")),
+  }),
   defaultOptions: {
     queries: { retry: false, refetchOnWindowFocus: false, refetchOnReconnect: false, networkMode: "always" },
   },
@@ -28,11 +32,13 @@ export interface Loaded<T> {
   reload: () => Promise<unknown>;
 }
 
+/** The objects that list their users. */
+const WITH_USERS = ["/1.0/profiles", "/1.0/projects", "/1.0/networks", "/1.0/storage-"];
 /** The URL prefixes to read again after a lifecycle event, by the start of its action. */
 const AFFECTED: Record<string, string[]> = {
-  "instance-": ["/1.0/instances", "/1.0/profiles", "/1.0/projects", "/1.0/cluster/failover"],
+  "instance-": ["/1.0/instances", "/1.0/cluster/failover", ...WITH_USERS],
   "image-": ["/1.0/images"],
-  "profile-": ["/1.0/profiles", "/1.0/instances"],
+  "profile-": ["/1.0/instances", ...WITH_USERS],
   "project-": ["/1.0/projects"],
   "network-": ["/1.0/networks"],
   "storage-": ["/1.0/storage-pools", "/1.0/storage-volumes"],
@@ -46,6 +52,17 @@ const AFFECTED: Record<string, string[]> = {
 const READS = /-(retrieved|exec|console)$/;
 const BATCH_MS = 250;
 const pending = new Set<string>();
+/** Reads that were under way when their object changed. Aborting them would starve a page during a burst of events. */
+const overtaken = new Set<Query>();
+
+function invalidate(entry: Query): void {
+  if (entry.state.fetchStatus === "fetching") overtaken.add(entry);
+  else void cache.invalidateQueries({ queryKey: entry.queryKey, exact: true });
+}
+
+cache.getQueryCache().subscribe(({ query: entry }) => {
+  if (entry.state.fetchStatus === "idle" && overtaken.delete(entry)) setTimeout(() => invalidate(entry), BATCH_MS);
+});
 
 /** Read the URLs with these prefixes again. A burst of calls leads to one request for each. */
 export function refresh(...prefixes: string[]): void {
@@ -53,9 +70,8 @@ export function refresh(...prefixes: string[]): void {
     setTimeout(() => {
       const due = [...pending];
       pending.clear();
-      void cache.invalidateQueries({
-        predicate: (entry) => due.some((prefix) => `${entry.queryKey[0]}?`.startsWith(prefix)),
-      });
+      const predicate = (entry: Query) => due.some((prefix) => `${entry.queryKey[0]}?`.startsWith(prefix));
+      cache.getQueryCache().findAll({ predicate }).forEach(invalidate);
     }, BATCH_MS);
   }
   prefixes.forEach((prefix) => pending.add(prefix));
@@ -65,7 +81,7 @@ interface Live {
   isConnected: boolean;
   health?: Health;
   /** The operations seen in events, by ID, in the order in which they began. */
-  operations: ReadonlyMap<string, Operation>;
+  operations: ReadonlyMap<string, Operation & { project: string }>;
 }
 
 const MAX_OPERATIONS = 200;
@@ -82,20 +98,24 @@ function subscribe(listener: () => void): () => void {
   return () => listeners.delete(listener);
 }
 
+/** Return the operations of a project that were seen in events, oldest first. */
+export function useOperations(project: string): Operation[] {
+  return [...useLive((live) => live.operations).values()].filter((one) => one.project === project);
+}
+
 export function useLive<T>(select: (live: Live) => T): T {
   return useSyncExternalStore(subscribe, () => select(live));
 }
 
 type Event =
   | { type: "lifecycle"; metadata: { action: string } }
-  | { type: "operation"; metadata: Operation }
+  | { type: "operation"; metadata: Operation; project?: string }
   | { type: "health"; metadata: Health };
 
 function handle(event: Event): void {
   if (event.type === "operation") {
-    update({
-      operations: new Map([...new Map(live.operations).set(event.metadata.id, event.metadata)].slice(-MAX_OPERATIONS)),
-    });
+    const operation = { ...event.metadata, project: event.project || "default" };
+    update({ operations: new Map([...new Map(live.operations).set(operation.id, operation)].slice(-MAX_OPERATIONS)) });
   } else if (event.type === "health") {
     if (live.health && JSON.stringify(live.health) !== JSON.stringify(event.metadata)) refresh("/");
     update({ health: event.metadata });
@@ -114,9 +134,7 @@ export function useEventStream(): void {
     const connect = () => {
       stream = socket(query("/1.0/events", { type: "lifecycle,operation,health", "all-projects": "true" }));
       stream.onopen = () => {
-        // Anything may have happened in between. At first, that applies only to what has been read already.
-        if (failures) refresh("/");
-        else void cache.invalidateQueries({ predicate: (entry) => entry.state.status === "success" });
+        cache.getQueryCache().getAll().forEach(invalidate); // Anything may have happened in between.
         failures = 0;
         update({
           isConnected: true,

@@ -11,14 +11,17 @@ interface Props {
   format: (value: number) => string;
   /** The lowest top of the scale, so that noise looks flat. */
   minTop: number;
+  /** Puts the ticks at round numbers of KiB, MiB and so on. */
+  isBytes?: boolean;
 }
 
 const COLORS = ["#3b76f0", "#d9730d"];
+const POWERS_OF_TWO = Array.from({ length: 50 }, (_, power) => 2 ** power);
 const HEIGHT = 150;
 const WINDOW_SECONDS = 120;
 
 /** A line chart of the last two minutes. */
-export default function Chart({ title, times, series, format, minTop }: Props) {
+export default function Chart({ title, times, series, format, minTop, isBytes }: Props) {
   const element = useRef<HTMLDivElement>(null);
   const plot = useRef<UPlot>(null);
   const names = Object.keys(series);
@@ -47,7 +50,7 @@ export default function Chart({ title, times, series, format, minTop }: Props) {
             incrs: [30, 60],
             values: (_plot, ticks) => ticks.map((tick) => (tick ? `${tick} s` : "now")),
           },
-          { ...axis, size: 78, values: (_plot, ticks) => ticks.map(format) },
+          { ...axis, size: 78, ...(isBytes && { incrs: POWERS_OF_TWO }), values: (_plot, ticks) => ticks.map(format) },
         ],
         series: [
           {},
@@ -69,7 +72,7 @@ export default function Chart({ title, times, series, format, minTop }: Props) {
       observer.disconnect();
       created.destroy();
     };
-  }, [format, minTop, names.length]);
+  }, [format, minTop, isBytes, names.length]);
 
   useEffect(
     () => plot.current?.setData([times.map((time) => time - times.at(-1)!), ...Object.values(series)]),

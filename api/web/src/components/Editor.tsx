@@ -1,6 +1,6 @@
 /** Edit any object of the API as a form or as YAML. A concurrent change is detected by its ETag. */
 
-import { type FormEvent, type ReactNode, useState } from "react";
+import { type FormEvent, type ReactNode, useEffect, useState } from "react";
 import { parse } from "yaml";
 import { type Fetched, call, get } from "../api/client";
 import { cache, hasStatus, messageOf, useApi } from "../api/live";
@@ -8,7 +8,7 @@ import type { Editable } from "../api/types";
 import { Diff, toYaml } from "./Diff";
 import { notify, useRequest } from "./actions";
 import { Input, Load, Notice, TextArea } from "./basics";
-import { DevicesForm, KeysForm } from "./keys";
+import { DevicesForm, KeysForm, PASSWORD } from "./keys";
 
 interface Props {
   url: string;
@@ -18,6 +18,8 @@ interface Props {
   entity?: string;
   /** The fields that the form shows. By default, all. */
   only?: string[];
+  /** Shows the object without letting the user change it. */
+  readOnly?: boolean;
   /** The form for the other fields. */
   children?: (value: Editable, change: (fields: Editable) => void) => ReactNode;
 }
@@ -47,6 +49,8 @@ function fromYaml(text: string): Editable {
   if (!isMap(devices) || ![config, properties, ...Object.values(devices)].every(isConfig)) {
     throw new Error("The configuration and each device must be a map of keys to plain values");
   }
+  // As a string, the mark of an unchanged password would become the password.
+  if (isMap(typed.config) && typed.config[PASSWORD] === true) Object.assign(config as object, { [PASSWORD]: true });
   return result;
 }
 
@@ -55,7 +59,15 @@ export function Editor(props: Props) {
   const pick = (data: Editable) => Object.fromEntries(props.fields.map((field) => [field, data[field]]));
   return (
     <Load from={loaded}>
-      {(data) => <Form key={props.url} {...props} pick={pick} current={{ data: pick(data), etag: loaded.etag! }} />}
+      {(data) =>
+        props.readOnly ? (
+          <pre className="log card" tabIndex={0}>
+            {toYaml(pick(data))}
+          </pre>
+        ) : (
+          <Form key={props.url} {...props} pick={pick} current={{ data: pick(data), etag: loaded.etag! }} />
+        )
+      }
     </Load>
   );
 }
@@ -78,6 +90,13 @@ function Form({
   const { base, value, yaml } = draft ?? { base: current, value: current.data };
   const read = () => (yaml === undefined ? value : fromYaml(yaml));
   const change = (changed: Editable) => setDraft({ base, value: { ...value, ...changed } });
+  const isDirty = draft !== undefined;
+  useEffect(() => {
+    if (!isDirty) return;
+    const ask = (event: Event) => event.preventDefault();
+    addEventListener("beforeunload", ask);
+    return () => removeEventListener("beforeunload", ask);
+  }, [isDirty]);
   const reset = () => {
     setDraft(undefined);
     setConflict(undefined);
@@ -157,23 +176,25 @@ function Form({
           )}
         </>
       )}
-      {conflict && (
-        <Notice kind="warn">
-          <p>
-            <strong>Not saved: this was changed while you were editing.</strong> Your input is kept, together with the
-            change below. Check the result and save again.
-          </p>
-          <Diff {...conflict} />
-        </Notice>
-      )}
-      {(syntaxError || request.error) && <Notice kind="bad">{syntaxError || request.error}</Notice>}
-      <div className="row save">
-        <button className="primary" aria-busy={request.isBusy} disabled={!draft || request.isBusy}>
-          Save
-        </button>
-        <button type="button" disabled={!draft} onClick={reset}>
-          Discard changes
-        </button>
+      <div className={draft ? "stack save sticky" : "stack save"}>
+        {conflict && (
+          <Notice kind="warn">
+            <p>
+              <strong>Not saved: this was changed while you were editing.</strong> Your input is kept, together with the
+              change below. Check the result and save again.
+            </p>
+            <Diff {...conflict} />
+          </Notice>
+        )}
+        {(syntaxError || request.error) && <Notice kind="bad">{syntaxError || request.error}</Notice>}
+        <div className="row">
+          <button className="primary" aria-busy={request.isBusy} disabled={!draft || request.isBusy}>
+            Save
+          </button>
+          <button type="button" disabled={!draft} onClick={reset}>
+            Discard changes
+          </button>
+        </div>
       </div>
     </form>
   );

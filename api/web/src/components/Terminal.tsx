@@ -86,7 +86,8 @@ export default function Terminal({ name, kind }: { name: string; kind: "exec" | 
         <div ref={element} />
       </div>
       <p className="muted" ref={leave} tabIndex={-1}>
-        Shift+Escape moves the keyboard out of the terminal.
+        {kind === "console" && "Press Enter if there is no prompt. "}Shift+Escape moves the keyboard out of the
+        terminal.
       </p>
     </div>
   );

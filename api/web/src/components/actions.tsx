@@ -141,6 +141,8 @@ function Dialog({
   const dialog = useRef<HTMLDialogElement>(null);
   const id = useId();
   const request = useRequest();
+  // A title that counts objects would change while the request works through them.
+  const [heading] = useState(title);
   const [shown, setShown] = useState<ReactNode>(null);
   useEffect(() => dialog.current?.showModal(), []);
 
@@ -165,7 +167,7 @@ function Dialog({
   return (
     <dialog ref={dialog} aria-labelledby={id} onClose={onClose}>
       <form onSubmit={onSubmit}>
-        <h2 id={id}>{title}</h2>
+        <h2 id={id}>{heading}</h2>
         <div className="stack">{shown ?? children}</div>
         {request.error && <Notice kind="bad">{request.error}</Notice>}
         <div className="row end">

@@ -1,9 +1,11 @@
 /** Forms for configuration keys and devices, with the help texts of GET /1.0/metadata/configuration. */
 
-import { useId, useState } from "react";
+import { type KeyboardEvent, useId, useState } from "react";
 import { useApi } from "../api/live";
 import type { Config, Devices, KeyHelp, Metadata } from "../api/types";
 import { Input, Select, TextArea } from "./basics";
+
+export const PASSWORD = "core.trust_password";
 
 function useMetadata(): Metadata["configs"] {
   return useApi<Metadata>("/1.0/metadata/configuration").data?.configs ?? {};
@@ -42,6 +44,19 @@ function Value({
     value,
     onChange: (event: { target: { value: string } }) => onChange(event.target.value),
   };
+  // The server reports only that a password is set, and keeps it if it gets that value back.
+  if (name === PASSWORD) {
+    const isKept = typeof value !== "string";
+    return (
+      <Input
+        {...props}
+        type="password"
+        autoComplete="new-password"
+        value={isKept ? "" : value}
+        placeholder={isKept ? "(unchanged)" : ""}
+      />
+    );
+  }
   const listed = help.longdesc?.startsWith("Possible values")
     ? [...help.longdesc.matchAll(/`([^`]*)`/g)].map((match) => match[1])
     : [];
@@ -58,6 +73,13 @@ function Value({
 function without<T>(object: Record<string, T>, name: string): Record<string, T> {
   return Object.fromEntries(Object.entries(object).filter(([key]) => key !== name));
 }
+
+/** Return a key handler with which Enter calls `action` instead of submitting the form. */
+const onEnter = (action: () => void) => (event: KeyboardEvent) => {
+  if (event.key !== "Enter") return;
+  event.preventDefault();
+  action();
+};
 
 /** Keys that the server or the image maintains. The YAML view shows them. */
 const INTERNAL = /^(volatile|image)\./;
@@ -103,11 +125,7 @@ export function KeysForm({ entity, config, onChange, fixed = [] }: KeysProps) {
           list={list}
           value={name}
           onChange={(event) => setName(event.target.value)}
-          onKeyDown={(event) => {
-            if (event.key !== "Enter") return;
-            event.preventDefault();
-            add();
-          }}
+          onKeyDown={onEnter(add)}
         />
         <button type="button" disabled={!name.trim()} onClick={add}>
           Add key
@@ -136,7 +154,9 @@ export function DevicesForm({ devices, onChange }: { devices: Devices; onChange:
   const types = Object.keys(useMetadata()).flatMap((entity) => entity.match(/^device-(.*)/)?.[1] ?? []);
   const [name, setName] = useState("");
   const [type, setType] = useState("disk");
+  const canAdd = name !== "" && !Object.hasOwn(devices, name);
   const add = () => {
+    if (!canAdd) return;
     onChange({ ...devices, [name]: { type, ...Object.fromEntries((FIRST_KEYS[type] ?? []).map((key) => [key, ""])) } });
     setName("");
   };
@@ -159,9 +179,15 @@ export function DevicesForm({ devices, onChange }: { devices: Devices; onChange:
         </fieldset>
       ))}
       <div className="key">
-        <Input label="Add a device" placeholder="Name" value={name} onChange={(event) => setName(event.target.value)} />
+        <Input
+          label="Add a device"
+          placeholder="Name"
+          value={name}
+          onChange={(event) => setName(event.target.value)}
+          onKeyDown={onEnter(add)}
+        />
         <Select label="Type" options={types} value={type} onChange={(event) => setType(event.target.value)} />
-        <button type="button" disabled={!name || name in devices} onClick={add}>
+        <button type="button" disabled={!canAdd} onClick={add}>
           Add device
         </button>
       </div>

@@ -1,5 +1,5 @@
 import { useEffect, useState } from "react";
-import { Link, useParams } from "react-router-dom";
+import { Link } from "react-router-dom";
 import { call, path, query, start } from "../api/client";
 import { useApi, useLive } from "../api/live";
 import type { FailoverStatus, Member, MemberState, Operation, Warning } from "../api/types";
@@ -7,7 +7,7 @@ import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
 import { Action, DialogAction } from "../components/actions";
 import { Badge, Copyable, Empty, Input, ListInput, Load, Meter, Page, Section, Select } from "../components/basics";
-import { useScope } from "../context";
+import { useNames, useScope } from "../context";
 import * as format from "../format";
 import { LatestProgress } from "./Operations";
 
@@ -80,7 +80,10 @@ function AddMember() {
 function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean }) {
   const { isClustered } = useScope();
   const name = member.server_name;
-  const state = useApi<MemberState>(isOnline ? path`/1.0/cluster/members/${name}/state` : null, USAGE_SECONDS).data;
+  const { data: state, error } = useApi<MemberState>(
+    isOnline ? path`/1.0/cluster/members/${name}/state` : null,
+    USAGE_SECONDS,
+  );
   const roles = [member.role, ...member.roles.filter((role) => !role.startsWith("database"))];
   return (
     <article className="card stack member" aria-label={name}>
@@ -96,7 +99,7 @@ function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean })
       {isOnline && state ? (
         <Usage state={state} />
       ) : (
-        <p className="muted">{isOnline ? "Loading…" : "It does not respond."}</p>
+        <p className="muted">{isOnline ? (error?.message ?? "Loading…") : "It does not respond."}</p>
       )}
       {isClustered && !member.roles.includes("witness") && <Maintenance member={member} isOnline={isOnline} />}
     </article>
@@ -168,6 +171,7 @@ function Maintenance({ member, isOnline }: { member: Member; isOnline: boolean }
 }
 
 function Warnings() {
+  const { isClustered } = useScope();
   return (
     <Section title="Warnings">
       <Load from={useApi<Warning[]>("/1.0/warnings?recursion=1")}>
@@ -183,7 +187,7 @@ function Warnings() {
                 render: (row) => <Badge>{row.status === "new" ? row.severity : "acknowledged"}</Badge>,
                 minor: true,
               },
-              { title: "Member", text: (row) => row.location },
+              ...(isClustered ? [{ title: "Member", text: (row: Warning) => row.location }] : []),
               {
                 title: "Problem and remedy",
                 render: (row) => (
@@ -264,7 +268,7 @@ function Failover() {
 }
 
 export function MemberSettings() {
-  const name = useParams().name!;
+  const [name] = useNames();
   return (
     <Page title={name} parent={["Cluster", "/cluster"]}>
       <Editor

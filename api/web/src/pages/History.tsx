@@ -4,7 +4,7 @@ import { useApi } from "../api/live";
 import type { HistoryEntry } from "../api/types";
 import { Diff, toYaml } from "../components/Diff";
 import { DialogAction } from "../components/actions";
-import { Empty, Input, Load, Page } from "../components/basics";
+import { Check, Empty, Input, Load, Page } from "../components/basics";
 import { useParameter } from "../context";
 import * as format from "../format";
 
@@ -34,20 +34,30 @@ export function History() {
 /** The changes to the object at a URL, or to everything, newest first. */
 export function HistoryList({ object, author }: { object?: string; author?: string }) {
   const [until, setUntil] = useParameter("until");
+  const [showsAll, setShowsAll] = useState(false);
+  const isShown = (entry: HistoryEntry) => showsAll || entry.events.length > 0 || !entry.author.startsWith("member:");
   return (
     <Load from={useApi<{ entries: HistoryEntry[] }>(query("/1.0/history", { object, author, until, limit: PAGE }))}>
       {({ entries }) => (
         <>
-          {entries.length ? (
+          {entries.some(isShown) ? (
             <ol className="history card">
-              {entries.toReversed().map((entry) => (
-                <Entry key={entry.id} entry={entry} />
-              ))}
+              {entries
+                .filter(isShown)
+                .toReversed()
+                .map((entry) => (
+                  <Entry key={entry.id} entry={entry} />
+                ))}
             </ol>
           ) : (
-            <Empty title="No changes were recorded" />
+            <Empty title={entries.length ? "This page has only internal changes" : "No changes were recorded"} />
           )}
           <nav className="row pages" aria-label="Pages">
+            <Check
+              label="Show the members' internal changes"
+              checked={showsAll}
+              onChange={(event) => setShowsAll(event.target.checked)}
+            />
             <button disabled={!until} onClick={() => setUntil("")}>
               Newest
             </button>
@@ -78,9 +88,9 @@ function Entry({ entry }: { entry: HistoryEntry }) {
     <li>
       <details onToggle={(event) => setOpen(event.currentTarget.open)}>
         <summary>
-          <span>{entry.request}</span>
+          <span>{format.shorten(entry.request)}</span>
           <span className="muted">
-            {format.author(entry.author)} · {format.time(entry.at)}
+            {format.shorten(entry.author)} · {format.time(entry.at)}
           </span>
         </summary>
         {isOpen && (

@@ -1,11 +1,10 @@
-import { useParams } from "react-router-dom";
 import { call, path } from "../api/client";
 import { useApi } from "../api/live";
 import type { Config, Image } from "../api/types";
 import { Delete, DialogAction, type Values } from "../components/actions";
 import { Check, Facts, Input, Section, Select } from "../components/basics";
 import { Table } from "../components/Table";
-import { useScope } from "../context";
+import { useNames, useScope } from "../context";
 import * as format from "../format";
 import { LatestProgress } from "./Operations";
 import { DetailPage, ListPage } from "./resource";
@@ -60,6 +59,15 @@ export function Images() {
       purpose="Instances are created from images. Download one from an image server, or upload a tarball."
       columns={[
         {
+          title: "Other aliases",
+          text: (row) =>
+            row.aliases
+              .slice(1)
+              .map(({ name }) => name)
+              .join(", "),
+          minor: true,
+        },
+        {
           title: "Fingerprint",
           text: (row) => row.fingerprint,
           render: (row) => <code>{row.fingerprint.slice(0, 12)}</code>,
@@ -105,7 +113,7 @@ export function Images() {
 }
 
 export function ImageDetail() {
-  const fingerprint = useParams().name!;
+  const [fingerprint] = useNames();
   const { api } = useScope();
   const url = api(path`/1.0/images/${fingerprint}`);
   const image = useApi<Image>(url).data;

@@ -1,6 +1,6 @@
 import { useQuery } from "@tanstack/react-query";
 import { Suspense, lazy, useEffect, useState } from "react";
-import { Link, Route, Routes, useNavigate, useParams } from "react-router-dom";
+import { Link, Route, Routes, useNavigate } from "react-router-dom";
 import { call, download, path, send } from "../api/client";
 import { useApi } from "../api/live";
 import type { Instance as InstanceType, InstanceState } from "../api/types";
@@ -8,7 +8,7 @@ import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
 import { DialogAction } from "../components/actions";
 import { Badge, Check, Empty, Facts, Input, ListInput, Load, Page, Section, Select, Tabs } from "../components/basics";
-import { useParameter, useScope, useTargets } from "../context";
+import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { ReplicaAge } from "./Cluster";
 import { HistoryList } from "./History";
@@ -28,7 +28,7 @@ interface Props {
 }
 
 export function Instance() {
-  const name = useParams().name!;
+  const [name] = useNames();
   const { api, link, isAdmin } = useScope();
   const navigate = useNavigate();
   const url = path`/1.0/instances/${name}`;
@@ -168,9 +168,9 @@ function Usage({ state }: { state: InstanceState }) {
   return (
     <div className="grid">
       <Chart
-        title="CPU"
+        title="CPU (one core is 100 %)"
         times={times}
-        series={{ "of one core": rate((one) => one.cpu.usage / 1e7) }}
+        series={{ used: rate((one) => one.cpu.usage / 1e7) }}
         format={percent}
         minTop={10}
       />
@@ -180,13 +180,15 @@ function Usage({ state }: { state: InstanceState }) {
         series={{ used: samples.map((one) => one.state.memory.usage) }}
         format={format.bytes}
         minTop={2 ** 20}
+        isBytes
       />
       <Chart
         title="Network"
         times={times}
         series={{ in: traffic("bytes_received"), out: traffic("bytes_sent") }}
         format={byteRate}
-        minTop={1000}
+        minTop={1024}
+        isBytes
       />
     </div>
   );

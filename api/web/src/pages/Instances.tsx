@@ -12,7 +12,8 @@ import * as format from "../format";
 import { RemoteImageFields, imageLabel, remoteSource } from "./Images";
 import { LatestProgress } from "./Operations";
 
-const CONCURRENCY = 8;
+/** Browsers open six connections to a server, and each waiting request holds one. The page needs the others. */
+const CONCURRENCY = 4;
 const SHUTDOWN_SECONDS = 60;
 
 export const isActive = (instance: Instance) => ["Running", "Ready", "Frozen"].includes(instance.status);

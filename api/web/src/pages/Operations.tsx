@@ -1,5 +1,5 @@
 import { call, path } from "../api/client";
-import { useApi, useLive } from "../api/live";
+import { useApi, useOperations } from "../api/live";
 import type { Operation } from "../api/types";
 import { Table } from "../components/Table";
 import { DialogAction } from "../components/actions";
@@ -29,31 +29,28 @@ function Progress({ operation }: { operation: Operation }) {
 
 /** The progress of the newest running operation with this description. */
 export function LatestProgress({ description }: { description: string }) {
-  const operation = useLive((live) =>
-    [...live.operations.values()].findLast((one) => one.description === description && isRunning(one)),
+  const operation = useOperations(useScope().project).findLast(
+    (one) => one.description === description && isRunning(one),
   );
   return operation && <Progress operation={operation} />;
 }
 
 function subjectOf(operation: Operation): string {
   const urls = Object.values(operation.resources ?? {}).flat();
-  return [...new Set(urls.map((url) => decodeURIComponent(url.split("?")[0].split("/").at(-1)!)))].join(", ");
+  const names = urls.map((url) => format.shorten(decodeURIComponent(url.split("?")[0].split("/").at(-1)!)));
+  const { serverName, request } = (operation.metadata ?? {}) as { serverName?: string; request?: { name?: string } };
+  return [...new Set(names)].join(", ") || (serverName ?? request?.name ?? "");
 }
 
 export function Operations() {
-  const { api, isClustered } = useScope();
-  const seen = useLive((live) => live.operations);
+  const { api, isClustered, project } = useScope();
+  const seen = useOperations(project);
   return (
     <Page title="Operations">
       <Load from={useApi<Record<string, Operation[]>>(api("/1.0/operations", { recursion: 1 }))}>
         {(byStatus) => {
           // The server forgets finished operations after a few seconds. Those seen in events are kept here.
-          const all = new Map([
-            ...Object.values(byStatus ?? {})
-              .flat()
-              .map((one) => [one.id, one] as const),
-            ...seen,
-          ]);
+          const all = new Map([...Object.values(byStatus ?? {}).flat(), ...seen].map((one) => [one.id, one]));
           return (
             <Table
               label="operations"
@@ -69,7 +66,9 @@ export function Operations() {
                   title: "Progress",
                   render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : row.err),
                 },
-                ...(isClustered ? [{ title: "Member", text: (row: Operation) => row.location, minor: true }] : []),
+                ...(isClustered
+                  ? [{ title: "Member", text: (row: Operation) => row.location.replace(/^none$/, ""), minor: true }]
+                  : []),
                 { title: "Started", text: (row) => format.time(row.created_at), minor: true },
               ]}
               actions={(row) =>
@@ -82,7 +81,11 @@ export function Operations() {
                     title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
                     run={() => call("DELETE", api(path`/1.0/operations/${row.id}`))}
                   >
-                    <p>What it has done so far is rolled back.</p>
+                    <p>
+                      {row.class === "token"
+                        ? "Its token can then no longer be used."
+                        : "It stops before it is complete."}
+                    </p>
                   </DialogAction>
                 )
               }

@@ -1,12 +1,12 @@
 /** The pages of trusted certificates and of logins. */
 
-import { useParams } from "react-router-dom";
 import { call, path, start } from "../api/client";
 import { useApi } from "../api/live";
 import type { Certificate, Login, Operation } from "../api/types";
 import { Table } from "../components/Table";
 import { DialogAction, type Values } from "../components/actions";
 import { Check, Copyable, Empty, Input, ListInput, Load, Section, TextArea } from "../components/basics";
+import { useNames } from "../context";
 import * as format from "../format";
 import { DetailPage, ListPage } from "./resource";
 
@@ -89,7 +89,7 @@ function Logins() {
               </Empty>
             }
             columns={[
-              { title: "Requested by", text: (row) => format.author(row.author) },
+              { title: "Requested by", text: (row) => format.shorten(row.author) },
               { title: "Created", text: (row) => format.time(row.created_at), minor: true },
               { title: "Expires", text: (row) => format.time(row.expires_at) },
             ]}
@@ -97,7 +97,7 @@ function Logins() {
               <DialogAction
                 label="Revoke"
                 kind="danger"
-                title={`Revoke the login of ${format.author(row.author)} from ${format.time(row.created_at)}?`}
+                title={`Revoke the login of ${format.shorten(row.author)} from ${format.time(row.created_at)}?`}
                 done="Revoked the login"
                 run={() => call("DELETE", path`/1.0/logins/${row.id}`)}
               >
@@ -112,7 +112,7 @@ function Logins() {
 }
 
 export function CertificateDetail() {
-  const fingerprint = useParams().name!;
+  const [fingerprint] = useNames();
   const url = path`/1.0/certificates/${fingerprint}`;
   return (
     <DetailPage

@@ -1,13 +1,12 @@
 /** The pages of profiles, networks, projects and the server's settings. */
 
 import { useState } from "react";
-import { useParams } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Named, Network } from "../api/types";
 import { Editor } from "../components/Editor";
 import { Badge, Page, Select } from "../components/basics";
-import { useParameter, useScope, useTargets } from "../context";
+import { useNames, useParameter, useScope, useTargets } from "../context";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
 export function Profiles() {
@@ -26,7 +25,7 @@ export function Profiles() {
 }
 
 export function ProfileDetail() {
-  const name = useParams().name!;
+  const [name] = useNames();
   return (
     <DetailPage
       noun="profile"
@@ -83,7 +82,7 @@ export function Networks() {
 export function useMemberChoice() {
   const [target, setTarget] = useParameter("member");
   const members = useTargets();
-  const control = members.length > 0 && (
+  const control = useScope().isAdmin && members.length > 0 && (
     <div className="key narrow">
       <Select
         label="Scope"
@@ -98,12 +97,13 @@ export function useMemberChoice() {
 }
 
 export function NetworkDetail() {
-  const name = useParams().name!;
+  const [name] = useNames();
   const url = useScope().api(path`/1.0/networks/${name}`);
   const [target, control] = useMemberChoice();
   return (
     <DetailPage
       noun="network"
+      readOnly={!useScope().isAdmin}
       name={name}
       parent={["Networks", "/networks"]}
       base={path`/networks/${name}`}
@@ -139,10 +139,11 @@ export function Projects() {
 }
 
 export function ProjectDetail() {
-  const name = useParams().name!;
+  const [name] = useNames();
   return (
     <DetailPage
       noun="project"
+      readOnly={!useScope().isAdmin}
       name={name}
       parent={["Projects", "/projects"]}
       base={path`/projects/${name}`}

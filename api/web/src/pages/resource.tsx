@@ -146,9 +146,11 @@ export function DetailPage({
       actions={
         <>
           {actions}
-          <Delete noun={noun} name={name} run={remove}>
-            {consequence}
-          </Delete>
+          {loaded.data && !editor.readOnly && (
+            <Delete noun={noun} name={name} run={remove}>
+              {consequence}
+            </Delete>
+          )}
         </>
       }
     >

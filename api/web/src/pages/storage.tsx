@@ -1,11 +1,10 @@
 /** The pages of storage pools and custom volumes. */
 
-import { useParams } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Pool, Server, Volume } from "../api/types";
-import { Badge, Select } from "../components/basics";
-import { useScope, useTargets } from "../context";
+import { Badge, Facts, Select } from "../components/basics";
+import { useNames, useScope, useTargets } from "../context";
 import { Snapshots } from "./Snapshots";
 import { useMemberChoice } from "./configuration";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
@@ -43,18 +42,30 @@ export function Pools() {
 }
 
 export function PoolDetail() {
-  const name = useParams().name!;
+  const [name] = useNames();
   const url = useScope().api(path`/1.0/storage-pools/${name}`);
+  const pool = useApi<Pool>(url).data;
   const [target, control] = useMemberChoice();
   return (
     <DetailPage
       noun="pool"
+      readOnly={!useScope().isAdmin}
       name={name}
       parent={["Pools", "/pools"]}
       base={path`/pools/${name}`}
       url={url}
       editUrl={query(url, { target })}
-      above={control}
+      above={
+        <>
+          <Facts
+            items={[
+              ["Driver", pool?.driver],
+              ["Status", pool && <Badge>{pool.status}</Badge>],
+            ]}
+          />
+          {control}
+        </>
+      }
       entity="storage-pool"
       fields={["description", "config"]}
       consequence="Its storage is released on every member."
@@ -101,7 +112,7 @@ export function Volumes() {
 }
 
 export function VolumeDetail() {
-  const { pool, member, name } = useParams() as Record<string, string>;
+  const [pool, member, name] = useNames();
   const url = path`/1.0/storage-pools/${pool}/volumes/custom/${name}`;
   const target = member === NO_MEMBER ? undefined : member;
   return (
@@ -113,6 +124,14 @@ export function VolumeDetail() {
       url={useScope().api(url, { target })}
       entity="storage-volume"
       fields={["description", "config"]}
+      above={
+        <Facts
+          items={[
+            ["Pool", pool],
+            ["Member", target],
+          ]}
+        />
+      }
       consequence="All its files and snapshots are deleted."
       below={<Snapshots url={url} noun="volume" name={name} target={target} />}
     />
