@@ -1,0 +1,238 @@
+"""The web UI in Chromium, against a cluster of three. The browser always talks to m1."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from tests.harness import failover
+from tests.harness.browser import Ui, chromium, page_paths
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, scaled_timeout, within
+from tests.harness.projects import create, delete_containers, temporary_project
+from tests.harness.restricted import Client
+
+MARKUP = "<img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
+DELETED = "status of 404"
+"""The error of a page that reads its object again just after the deletion."""
+
+
+@pytest.fixture(scope="module")
+def browser(cluster: Cluster) -> Iterator[Browser]:
+    with chromium(cluster) as started:
+        yield started
+
+
+@pytest.fixture
+def ui(browser: Browser, cluster: Cluster, cluster_fingerprint: str) -> Iterator[Ui]:
+    """An administrator's tab, logged in with the link of `lxd-node ui`. Any console error fails the test."""
+    tab = Ui(browser, cluster[1])
+    try:
+        tab.log_in(cluster[1].command("ui").stdout.decode().split()[0].removeprefix(tab.origin))
+        yield tab
+        assert tab.take_errors(r"status of 503.*/state") == []  # On an overloaded host, a member may seem offline.
+    finally:
+        tab.page.close()
+        delete_containers(cluster[1], "default")
+
+
+def type_in_terminal(ui: Ui, command: str) -> None:
+    """Run a shell command in the instance whose page is open, and wait for its success."""
+    ui.link("Terminal").click()
+    ui.see("~ #")
+    ui.page.keyboard.type(f"{command} && echo done-$((6 * 7))\n")
+    ui.see("done-42")
+
+
+def add_key(ui: Ui, key: str, value: str) -> None:
+    ui.field("Add a key").first.fill(key)
+    ui.page.keyboard.press("Enter")
+    ui.fill({key: value})
+
+
+def test_launch_terminal_snapshot_and_restore(ui: Ui, cluster: Cluster) -> None:
+    assert "login" not in ui.page.url
+    ui.see("3 of 3")
+    ui.page.get_by_role("link", name="Instances").click()
+    ui.link("Launch instance").click()
+    ui.fill({"Name": "web", "Member": "m2", "cloud-init user data": "#cloud-config"})
+    ui.button("Launch").click()
+    ui.see("Running")
+    instance = cluster[2].get("/1.0/instances/web")
+    assert (instance["location"], instance["config"]["cloud-init.user-data"]) == ("m2", "#cloud-config")
+
+    type_in_terminal(ui, "echo before > /note")
+    assert ui.accessibility_violations() == []
+    ui.link("Snapshots").click()
+    ui.confirm("Create snapshot", {"Name": "first"})
+    cluster[1].call("POST", "/1.0/instances/web/files?path=/note", b"after")
+    assert ui.confirm("Restore snapshot first") == "Restore instance web to snapshot first?"
+    assert cluster[1].request("GET", "/1.0/instances/web/files?path=/note")[2] == b"before\n"
+
+
+def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Cluster) -> None:
+    url = "/1.0/profiles/edited"
+    ui.go("/profiles")
+    cluster[2].post("/1.0/profiles", {"name": "edited"})
+    ui.link("edited").click()  # The list has updated itself.
+    add_key(ui, "limits.memory", "64MiB")
+    ui.see("percentage of the host's memory")
+    cluster[1].patch(url, {"config": {"user.theirs": "1"}})
+    ui.button("Save").click()
+    ui.see("this was changed while you were editing")
+    assert ui.take_errors("status of 412") == []
+    ui.save()
+    assert cluster[1].get(url)["config"] == {"limits.memory": "64MiB", "user.theirs": "1"}
+
+    ui.link("History").click()
+    ui.page.locator("summary").first.click()
+    expect(ui.page.get_by_role("insertion")).to_contain_text(["limits.memory: 64MiB"])
+    assert ui.accessibility_violations() == []
+    ui.confirm("Revert")
+    assert cluster[1].get(url)["config"] == {"user.theirs": "1"}
+
+
+@pytest.mark.slow
+def test_editing_the_settings_as_yaml_keeps_the_password(ui: Ui, cluster: Cluster, tmp_path: Path) -> None:
+    ui.go("/settings")
+    expect(ui.field("core.trust_password")).to_have_attribute("placeholder", "(unchanged)")
+    ui.button("YAML").click()
+    ui.fill({"YAML": ui.field("YAML").input_value() + "  images.remote_cache_expiry: 3\n"})
+    ui.save()
+    assert cluster[1].get("/1.0")["config"]["images.remote_cache_expiry"] == "3"
+    client = Client.generate(tmp_path / "client")
+    client.call(cluster[1], "POST", "/1.0/certificates", {"type": "client", "password": PASSWORD})
+
+
+@pytest.mark.slow
+def test_deleting_an_object_with_a_hostile_name_deletes_only_that_object(ui: Ui, cluster: Cluster) -> None:
+    member = cluster[1]
+    with temporary_project(member, "tenant"):
+        for name in ("..", "../../projects/tenant"):
+            with pytest.raises(ApiError):
+                member.post("/1.0/profiles?project=tenant", {"name": name})
+        names = ["victim?project=default&", "victim#", "..%2fprofiles%2fvictim", "..%2Fprofiles%2Fvictim", "..\\victim"]
+        for name in ("victim", *names):
+            member.post("/1.0/profiles?project=tenant", {"name": name})
+        ui.go("/profiles?project=tenant")
+        for name in names:
+            ui.link(name).click()
+            assert ui.confirm(f"Delete profile {name}") == f"Delete profile {name}?"
+        deletions = [request for request in ui.requests if request.startswith("DELETE")]
+        assert deletions == [f"DELETE /1.0/profiles/{quote(name, safe='')}?project=tenant" for name in names]
+        assert {one["name"] for one in member.get("/1.0/profiles?project=tenant&recursion=1")} == {"default", "victim"}
+
+        # A link can contain what a name cannot.
+        ui.go("/profiles/..%2Fprojects%2Ftenant")
+        ui.see("Try again")
+        expect(ui.page.get_by_role("button", name="Delete")).to_have_count(0)
+        assert ui.take_errors(DELETED, r"status of 400.*%2Ftenant") == []
+
+
+@pytest.mark.slow
+def test_every_page_is_accessible_and_shows_markup_as_text(
+    ui: Ui, cluster: Cluster, cluster_fingerprint: str, tmp_path: Path
+) -> None:
+    member = cluster[1]
+    create(member, "default", "web", cluster_fingerprint, "m2", description=MARKUP, start=True)
+    member.post("/1.0/instances/web/snapshots", {"name": "first"})
+    member.post("/1.0/storage-pools/default/volumes/custom", {"name": "data", "description": MARKUP})
+    member.lxc("exec", "web", "--", "sh", "-c", f"echo '{MARKUP}' > /dev/console")
+    within(scaled_timeout(30), "the log", lambda: b"injected" in member.request("GET", "/1.0/instances/web/console")[2])
+    Client.generate(tmp_path / "client").trust([member], None)
+    with_markup = {"/instances", "/instances/web", "/instances/web/console", "/instances/web/logs", "/volumes"}
+    violations = []
+    for path in page_paths(member, "web", "data"):
+        ui.go(path)
+        if path.endswith(("/terminal", "/console")):
+            expect(ui.field("Terminal input")).to_be_focused()  # It is connected.
+        if path in with_markup:
+            ui.see(MARKUP)
+        assert not ui.page.locator("#injected").count()
+        assert "cannot be shown" not in ui.page.get_by_role("main").inner_text(), path
+        violations += ui.accessibility_violations()
+    ui.go("/profiles")
+    ui.button("Create profile").click()
+    assert violations + ui.accessibility_violations() == []
+
+
+@pytest.mark.slow
+def test_idle_list_makes_no_requests(ui: Ui, cluster: Cluster) -> None:
+    create(cluster[1], "default", "idle")
+    ui.page.clock.install()
+    ui.load("/instances")
+    expect(ui.link("idle")).to_be_visible()
+
+    # A member that is slow to respond is a change, after which the page reads again. Polling would fail every attempt.
+    def is_quiet() -> bool:
+        ui.requests.clear()
+        ui.page.clock.run_for("10:00")
+        ui.page.evaluate("fetch('/1.0?marker').then(() => null)")
+        return ui.requests == ["GET /1.0?marker"]
+
+    within(scaled_timeout(20), "ten minutes pass without a request", is_quiet)
+    ui.go("/cluster")
+    within(scaled_timeout(20), "the check notices a page that samples usage", lambda: not is_quiet())
+
+
+@pytest.mark.slow
+def test_restricted_login_sees_only_its_project_until_it_is_revoked(
+    browser: Browser, cluster: Cluster, tmp_path: Path
+) -> None:
+    member, ui = cluster[1], Ui(browser, cluster[1])
+    with temporary_project(member, "own"), ui.page:
+        create(member, "own", "mine")
+        login = Client.generate(tmp_path / "client").trust([member], ["own"]).call(member, "POST", "/1.0/logins", {})
+        ui.log_in(login["path"])
+        expect(ui.link("mine")).to_be_visible()
+        expect(ui.page.get_by_role("combobox", name="Project").get_by_role("option")).to_have_text(["own"])
+        ui.go("/cluster")
+        ui.see("This page is for administrators")
+        assert ui.take_errors() == []
+        member.delete(f"/1.0/logins/{login['id']}")
+        ui.see("Your login has expired or was revoked")
+        assert ui.accessibility_violations() == []
+
+
+@pytest.mark.slow
+def test_evacuate_and_restore(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
+    create(cluster[1], "default", "web", cluster_fingerprint, "m2", config={"cluster.evacuate": "migrate"})
+    ui.confirm("Evacuate m2")
+    expect(ui.page.get_by_role("article", name="m2")).to_contain_text("Evacuated")
+    assert cluster[1].get("/1.0/instances/web")["location"] != "m2"
+    ui.confirm("Restore m2")
+    expect(ui.page.get_by_role("article", name="m2")).to_contain_text("Online")
+    assert cluster[1].get("/1.0/instances/web")["location"] == "m2"
+
+
+@pytest.mark.slow
+def test_pages_load_without_quorum_and_recover(ui: Ui, cluster: Cluster) -> None:
+    create(cluster[1], "default", "web", target="m2")
+    failover.wait_for_voters(cluster)
+    try:
+        cluster.switch.cut(2)
+        cluster.switch.cut(3)
+        ui.see("Missing members: m2, m3")
+        ui.load("/cluster")
+        ui.see("The cluster has no quorum. The data shown may be stale")
+        ui.see("1 of 3")
+        assert ui.accessibility_violations() == []
+        ui.go("/instances")
+        expect(ui.link("web")).to_be_visible()
+    finally:
+        cluster.switch.heal(2)
+        cluster.switch.heal(3)
+    expect(ui.page.get_by_role("alert")).to_have_count(0)
+    expect(ui.page.get_by_role("row", name="web")).to_contain_text("Stopped")
+
+    cluster[1].terminate()
+    try:
+        ui.see("Not connected")
+    finally:
+        cluster[1].start().wait_ready()
+    failover.wait_for_voters(cluster)
+    create(cluster[2], "default", "later")
+    expect(ui.link("later")).to_be_visible()
+    expect(ui.page.get_by_role("alert")).to_have_count(0)
+    assert ui.take_errors("net::ERR_", "status of 503", "WebSocket connection to") == []
