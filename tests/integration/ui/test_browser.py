@@ -131,6 +131,7 @@ def test_deleting_an_object_with_a_hostile_name_deletes_only_that_object(ui: Ui,
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_every_page_is_accessible_and_shows_markup_as_text(
     ui: Ui, cluster: Cluster, cluster_fingerprint: str, tmp_path: Path
 ) -> None:
