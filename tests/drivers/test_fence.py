@@ -100,17 +100,19 @@ async def test_missing_watchdog_is_reported(fence: Fence) -> None:
 
 @pytest.mark.lab
 async def test_watchdog_fires_only_when_both_processes_are_gone(fence: Fence) -> None:
-    if not has_module("softdog") or await trio.Path("/dev/watchdog").exists():
-        pytest.skip("this kernel has no software watchdog, or has a real one")
+    if not has_module("softdog"):
+        pytest.skip("this kernel has no software watchdog")
 
     def resets() -> int:
         return run("dmesg").count("softdog: Triggered - Reboot ignored")
 
-    run("modprobe", "softdog", "soft_noboot=1")
+    others = set(await trio.Path("/dev").glob("watchdog?*"))
+    run("modprobe", "softdog", "soft_noboot=1", "nowayout=0")
+    (device,) = set(await trio.Path("/dev").glob("watchdog?*")) - others
     try:
         before = resets()
-        await fence.start("/dev/watchdog")
-        assert fence.running() == ("/dev/watchdog", 5)
+        await fence.start(str(device))
+        assert fence.running() == (str(device), 5)
         await trio.sleep(8)
         assert resets() == before
         for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -118,5 +120,5 @@ async def test_watchdog_fires_only_when_both_processes_are_gone(fence: Fence) ->
                 os.kill(pid, number)
         within(20, "a reset", lambda: resets() > before)
     finally:
-        await trio.Path("/dev/watchdog").write_text("V")
+        await device.write_text("V")
         run("modprobe", "-r", "softdog")
