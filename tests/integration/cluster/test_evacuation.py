@@ -138,7 +138,6 @@ def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, memb
 @pytest.mark.slow
 @requires_criu
 @pytest.mark.extension("clustering_evacuation_live")
-@pytest.mark.extension("cluster_migration_inconsistent_copy")
 def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
     members.create("c", start=False)
     counter = Counter(members.api, "c")

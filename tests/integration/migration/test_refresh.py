@@ -116,6 +116,7 @@ def test_rsync_compression_reduces_traffic(cluster: Cluster, source: str) -> Non
 
 
 @pytest.mark.extension("instance_allow_inconsistent_copy")
+@pytest.mark.extension("cluster_migration_inconsistent_copy")
 @pytest.mark.slow
 def test_source_is_not_frozen_if_inconsistency_is_allowed(cluster: Cluster, source: str) -> None:
     server = cluster[1]
