@@ -44,7 +44,7 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, FAILOVER
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
@@ -172,7 +172,7 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
     tx.put(CONTAINERS, id, container)
     tx.put(STATUS, id, Status(volatile=volatile_keys))
     _update_references(tx, id, set(), _references(tx, container))
-    if FAILOVER not in wanted.source_config[0]:  # A backup must be restorable anywhere.
+    if wanted.source_config == validation.EMPTY_LOCAL_CONFIG:  # A backup or a replica must be restorable anywhere.
         failover_policy.check(tx, id)
     return container
 
