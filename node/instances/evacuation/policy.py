@@ -41,7 +41,7 @@ def mode_of(view: View, instance: Expanded, override: str = "") -> str:
 def _is_portable(view: View, device: Mapping[str, str]) -> bool:
     """Return whether a device means the same on every member."""
     if device["type"] == "nic":
-        return device.get("nictype") in _PORTABLE_NICS
+        return device.get("nictype") in _PORTABLE_NICS and not failover_policy.has_fan_address(view, device)
     if device["type"] == "disk" and device.get("pool"):
         return device.get("path") == "/" or registry.find(view.get_by_name(POOLS, device["pool"])[1].driver).is_shared
     return device["type"] == "none"

@@ -5,12 +5,15 @@ from ipaddress import ip_address
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.proxy import device as proxy
+from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover.records import SCHEMA_VERSION
 from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand
 from lxdnode.node.members import db as member_db
+from lxdnode.node.networks.records import find_bridge
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -105,6 +108,8 @@ def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
         case "disk":
             source = device.get("source", "")
             return f"mounts the host's {source}" if source.startswith("/") else ""
+        case "nic" if has_fan_address(view, device):
+            return "has a static address on a fan, which is reachable only on one member (unset ipv4.address)"
         case "nic":
             return "is an interface of the host" if device.get("nictype") in ("physical", "sriov") else ""
         case "proxy":
@@ -115,6 +120,12 @@ def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
             is_portable = address.is_unspecified or address.is_loopback
             return "" if is_portable else f"listens on the host's address {address} (use 0.0.0.0 or [::])"
     return f"is a {device.get('type')} device of the host"
+
+
+def has_fan_address(view: View, nic: Mapping[str, str]) -> bool:
+    """Return whether a NIC has a static address on a fan network, where each member has its own subnet."""
+    network = find_bridge(view, nic.get("network") or nic.get("parent", "")) if is_set(nic, "ipv4.address") else None
+    return network is not None and is_fan(network.config)
 
 
 def cluster_obstacle(view: View, instance: Expanded) -> str:
@@ -166,7 +177,9 @@ def check(tx: Tx, id: str) -> None:
     if reason := cluster_obstacle(view, instance) or obstacle(view, instance) or volume_obstacle(view, instance):
         raise Invalid(f'Container "{instance.name}" cannot have {FAILOVER}=true: {reason}')
     standby = instance.config.get(FAILOVER_STANDBY)
-    if standby and standby not in {member.name for member in member_db.hosts(view)}:
+    # A standby that has since been renamed or removed must not block other changes.
+    old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(CONTAINERS, id) else None
+    if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
         raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run containers')
     require_schema_version(tx, SCHEMA_VERSION, "Protected containers")
 
@@ -194,7 +207,7 @@ def check_transaction(tx: Tx) -> None:
         old, new = expand(tx.peek, id) if tx.peek.get(CONTAINERS, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
-        elif not is_own and (old is None or dict(volume_disks(old)) != dict(volume_disks(new))):
+        elif old is None or dict(volume_disks(old)) != dict(volume_disks(new)):
             _check_volumes_unprotected(view, new)
 
 
@@ -215,7 +228,7 @@ def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
     for _name, disk in volume_disks(instance):
         id = attached_volume(view, instance, disk)
         for user in _volume_users(view, id) if id else ():
-            if is_requested(view, user.container):
+            if user.id != instance.id and is_requested(view, user.container):
                 raise Invalid(
                     f'Cannot attach volume "{disk["source"]}" to container "{instance.name}": it fails over together '
                     f'with container "{user.name}". Detach it there, or unset {FAILOVER}'
