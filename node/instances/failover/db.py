@@ -10,6 +10,7 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover import policy
 from lxdnode.node.instances.failover.records import (
     DIVERGENCES,
@@ -25,7 +26,7 @@ from lxdnode.node.instances.failover.records import (
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.members.db import name_of
+from lxdnode.node.members.db import members, name_of
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
@@ -92,6 +93,25 @@ def copy_of(replica: Replica, volume: VolumeRef) -> Copy | None:
 def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
     """Return the name of a volume that a container needs and that a replica lacks, or "" if it is complete."""
     return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
+
+
+def standby_obstacles(view: View, instance: Expanded) -> dict[int, str]:
+    """Return, by member ID, why each other member could not start a container from a replica, or "" if it could."""
+    workload = policy.workload(instance)
+    return {
+        member.number: placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
+        for member in members(view)
+        if member.number != instance.container.member
+    }
+
+
+def _name_conflict(view: View, instance: Expanded, member: int) -> str:
+    """Describe the other data that a member has under the name of one of a container's volumes, or return ""."""
+    for _name, disk in policy.volume_disks(instance):
+        if policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
+            return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
+    is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
+    return "has yet to return and set its old data of the container aside" if is_left else ""
 
 
 # Replicas

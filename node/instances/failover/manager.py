@@ -17,7 +17,7 @@ from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.failover.takeover import Takeovers
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, expand
-from lxdnode.node.members.records import CLUSTERS, MEMBERS
+from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.records import SETTINGS
@@ -34,7 +34,8 @@ _SHUTDOWN_TIMEOUT = 60.0
 """Seconds for the last replication before the host shuts down."""
 _GROUPED_BY_CONTAINER = (SNAPSHOTS.name, REPLICAS.name)
 _KEYED_BY_CONTAINER = (CONTAINERS.name, STATUS.name)
-_GLOBAL = (PROFILES.name, SETTINGS.name, CLUSTERS.name, MEMBERS.name)
+_MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
+_GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
 
 
 class _Jobs:
@@ -134,7 +135,7 @@ class Failover:
 
     def _affected(self, view: View, change: Change | None) -> Iterable[str]:
         """Return the IDs of the containers that a change may concern."""
-        if change is None or any(table in (CLUSTERS.name, MEMBERS.name) for table, _group, _name in change.keys):
+        if change is None or any(table in _MEMBERSHIP for table, _group, _name in change.keys):
             known = {*self._eligible, *view.state.groups(REPLICAS.name)}
             return known | {id for id, container in view.all(CONTAINERS) if container.member == self._node.member}
         ids = set[str]()
@@ -234,4 +235,5 @@ def _facts(view: View, id: str) -> object:
     instance = expand(view, id)
     volumes = db.replicated_volumes(view, instance)
     settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))
-    return volumes, settings, instance.container.phase, instance.status.state == STOPPED
+    standbys = db.standby_obstacles(view, instance)
+    return volumes, settings, standbys, instance.container.phase, instance.status.state == STOPPED

@@ -110,7 +110,7 @@ def _choose(node: Node, view: View, instance: Expanded, targets: dict[str, int])
         planned = [(targets[id], policy.workload(expand(view, id))) for id in waiting]
         workload = policy.workload(instance)
         return placement.choose_member(view, node, workload, among=reachable, planned=planned, needs_memory=False)
-    reasons = []
+    reasons, obstacles = [], db.standby_obstacles(view, instance)
     for member, replica in replicas_of(view, instance.id):
         if member == instance.container.member or not replica.copies:
             continue
@@ -118,8 +118,8 @@ def _choose(node: Node, view: View, instance: Expanded, targets: dict[str, int])
             reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')
         elif member not in reachable:
             reasons.append(f"its standby {name_of(view, member)} is offline")
-        elif not placement.accepts(view, instance.project, member):
-            reasons.append(f"its standby {name_of(view, member)} is evacuated or closed to its project")
+        elif obstacle := obstacles.get(member):
+            reasons.append(f"its standby {name_of(view, member)} {obstacle}")
         else:
             return member
     raise NodeError("; ".join(reasons) or "it has no complete replica")

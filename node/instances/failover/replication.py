@@ -20,7 +20,7 @@ from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents, placement
 from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import DIVERGENCES, REPLICAS, Copy, Replica, VolumeRef, replicas_of
+from lxdnode.node.instances.failover.records import REPLICAS, Copy, Replica, VolumeRef, replicas_of
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS, SCHEDULED, STATE_CHANGES
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.runner import Runner
@@ -29,7 +29,6 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import run_until
@@ -103,8 +102,13 @@ class Replication:
     async def _request(self, id: str, standby: int, request: ReplicaRequest) -> None:
         peers = self._node.peers
         send = partial(peers.request, standby, "POST", f"/internal/containers/{id}/replica", request)
-        if (response := await run_until(send, partial(peers.wait_offline, standby))) is None:
-            raise Unavailable(f"Lost contact with the standby {member_db.name_of(self._node.store.view(), standby)}")
+        lost = f"Lost contact with the standby {member_db.name_of(self._node.store.view(), standby)}"
+        try:
+            response = await run_until(send, partial(peers.wait_offline, standby))
+        except NodeError as error:
+            raise Unavailable(f"{lost}: {error}") from None
+        if response is None:
+            raise Unavailable(lost)
         response.metadata()
 
     async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
@@ -190,13 +194,8 @@ class Replication:
     def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
         """Return the configured standby if it is usable, or else the current one, or else the best other member."""
         node, workload = self._node, policy.workload(instance)
-        usable = {
-            member.number: member.name
-            for member in member_db.hosts(view)
-            if member.number != node.member
-            and not placement.unsuitable(view, member, workload)
-            and not _has_name_conflict(view, instance, member.number)
-        }
+        obstacles = db.standby_obstacles(view, instance)
+        usable = {number: member_db.name_of(view, number) for number, reason in obstacles.items() if not reason}
         reachable = node.members.reachable() & usable.keys()
         configured = next(
             (number for number in reachable if usable[number] == instance.config.get(FAILOVER_STANDBY)), 0
@@ -209,7 +208,8 @@ class Replication:
             if current in reachable or is_awaited:
                 return current
         if not reachable:
-            raise NodeError("No member can be the standby: the others are offline, unsuitable, or have a volume's name")
+            reasons = (f"{member_db.name_of(view, number)} {why or 'is offline'}" for number, why in obstacles.items())
+            raise NodeError(f"No member can be the standby: {'; '.join(reasons)}")
         standbys = [member for id in view.state.groups(REPLICAS.name) for member, _replica in replicas_of(view, id)]
         choose = partial(
             placement.choose_member,
@@ -223,17 +223,12 @@ class Replication:
         try:
             return choose(among={number for number in reachable if settings_of(view, number).failure_domain != domain})
         except placement.NoMemberFits:
-            return choose(among=reachable)
+            try:
+                return choose(among=reachable)
+            except placement.NoMemberFits as error:
+                raise NodeError(f"{error}. Name the standby with {FAILOVER_STANDBY}") from None
 
 
 def host_volume(volume: VolumeRef) -> Volume:
     """Return the storage driver's object for a volume."""
     return Volume(volume.kind, volume.name)
-
-
-def _has_name_conflict(view: View, instance: Expanded, member: int) -> bool:
-    """Return whether a member has other data under the name of one of a container's volumes."""
-    disks = (disk for _name, disk in policy.volume_disks(instance) if policy.is_replicated(view, disk["pool"]))
-    if any(volumes_db.find(view, instance.project, disk, member) for disk in disks):
-        return True
-    return any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))

@@ -69,23 +69,30 @@ def status_of(view: View, instance: Expanded) -> FailoverStatus:
         status.status, status.message = "Failing over", "its new member is preparing the volumes"
     elif lease and instance.id in lease.targets:
         status.status, status.message = "Failing over", f"{name_of(view, lease.targets[instance.id])} is taking over"
-    elif reason := _why_unprotected(view, instance, bool(complete)):
+    elif reason := _why_unprotected(view, instance, [member for member, _replica in complete]):
         status.status, status.message = "Unprotected", reason
     elif (status.replica_age or 0) > _LATE_FACTOR * interval(instance) + _LATE_MARGIN:
         status.status, status.message = "Degraded", f"its replica is {status.replica_age} seconds old"
     return status
 
 
-def _why_unprotected(view: View, instance: Expanded, has_replica: bool) -> str:
+def _why_unprotected(view: View, instance: Expanded, standbys: list[int]) -> str:
+    """Return why a container would not fail over, given the IDs of the members that have a complete replica."""
     lease = view.get(LEASES, str(instance.container.member))
     if lease and instance.id in lease.problems:
         return f"its member has failed, but {lease.problems[instance.id]}"
     if reason := policy.obstacle(view, instance) or policy.cluster_obstacle(view, instance):
         return reason
+    if reason := policy.volume_obstacle(view, instance):
+        return reason
     if view.state.level < SCHEMA_VERSION:
         return "some members run an older version"
     if not policy.threshold(view):
         return f"{HEALING_THRESHOLD} is not set"
-    if not has_replica and policy.needs_replica(view, instance):
-        return "it has no complete replica yet"
+    if policy.needs_replica(view, instance):
+        if not standbys:
+            return "it has no complete replica yet"
+        obstacles = db.standby_obstacles(view, instance)
+        if all(obstacles.get(member) for member in standbys):
+            return f"its standby {name_of(view, standbys[0])} {obstacles[standbys[0]]}"
     return "" if lease and instance.id in lease.containers else "its member has no lease for it yet"

@@ -1,6 +1,5 @@
 """Take over containers from a member whose lease has expired, and clean up on that member when it returns."""
 
-import uuid
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -131,7 +130,7 @@ class Takeovers:
                 volume_snapshots.drop_intents(self._node.local_state, left.id)
                 new = volume.name + divergence.suffix
             case _:
-                new = str(uuid.uuid5(uuid.NAMESPACE_OID, volume.name + divergence.suffix))
+                new = volume.name + divergence.suffix
         if await driver.has_volume(volume) and not await driver.has_volume(Volume(volume.kind, new)):
             await driver.rename_volume(volume, new)
         if volume.kind is Kind.CONTAINER:

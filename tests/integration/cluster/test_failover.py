@@ -127,7 +127,7 @@ def check_diverged_data(old: Daemon) -> None:
 
     def orphans() -> list[str]:
         names = [item["name"] for item in old.get("/internal/unknown")]
-        assert len(names) == 4 and sum("-diverged-" in name for name in names) == 3, names
+        assert len(names) == 4 and all("-diverged-" in name for name in names), names
         return names
 
     within(scaled_timeout(20), "the diverged data is set aside", orphans)
@@ -173,11 +173,18 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
     with pytest.raises(ApiError, match="it is ephemeral"):
         web.post("/1.0/instances", new | {"ephemeral": True})
     web.delete("/1.0/storage-pools/plain")
+    web.post("/1.0/networks", {"name": "fan0", "config": {"bridge.mode": "fan", "fan.underlay_subnet": "10.94.0.0/24"}})
+    with pytest.raises(ApiError, match="has a static address on a fan"):
+        web.patch(URL, {"devices": {"x": {"type": "nic", "network": "fan0", "ipv4.address": "240.1.0.9"}}})
+    web.delete("/1.0/networks/fan0")
     web.lxc("storage", "volume", "create", "default", "data", "--target", "m1")
     disk = {"data": {"type": "disk", "pool": "default", "source": "data", "path": "/data"}}
     web.patch(URL, {"devices": disk})
     with pytest.raises(ApiError, match=f'it fails over together with container "{NAME}"'):
         web.post("/1.0/instances?target=m1", new | {"config": {}, "devices": disk})
+    with pytest.raises(ApiError, match=f'it fails over together with container "{NAME}"'):
+        web.post("/1.0/instances", {"name": "other", "source": {"type": "copy", "source": NAME}})
+    check_unusable_standby(web)
     with pytest.raises(ApiError, match="must be 0, or at least 5 seconds"):
         failover.set_threshold(web, 4)
     failover.set_threshold(web, 0)
@@ -186,6 +193,24 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
     assert web.get(f"{URL}/state")["status"] == "Running"
     web.lxc("delete", "--force", NAME)
     web.delete(VOLUME)
+
+
+def check_unusable_standby(api: Daemon) -> None:
+    """An evacuated standby is replaced long before the interval ends. Without a replacement, the status says why."""
+
+    def wait_for(**expected: str) -> None:
+        within(scaled_timeout(30), str(expected), lambda: expected.items() <= failover.status(api, NAME).items())
+
+    wait_for(status="Protected", standby="m2")
+    api.post("/1.0/cluster/members/m2/state", {"action": "evacuate"})
+    wait_for(status="Protected", standby="m3")
+    api.post("/1.0/storage-pools/default/volumes/custom?target=m3", {"name": "data"})
+    wait_for(status="Unprotected")
+    with pytest.raises(ApiError, match='standby: m2 is evacuated; m3 has its own volume "data"'):
+        api.post(f"{URL}/replica", None)
+    api.delete(f"{VOLUME}?target=m3")
+    api.post("/1.0/cluster/members/m2/state", {"action": "restore"})
+    wait_for(status="Protected", standby="m2")
 
 
 @pytest.mark.slow
@@ -240,7 +265,9 @@ def test_clean_shutdown_fails_over_without_loss(cluster: Cluster, web: Daemon) -
 
 @pytest.mark.slow
 def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
-    """This test comes last, because it removes a member."""
+    """This test comes last, because it removes a member. The two that remain are too few for the profile's key."""
+    web.patch("/1.0/profiles/default", {"config": {"cluster.failover": "true"}})
+    web.lxc("config", "unset", NAME, "cluster.failover")
     write(web, "/root/note", "replicated")
     replicate(web)
     failover.power_off(cluster[1])
