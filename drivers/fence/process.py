@@ -28,6 +28,9 @@ from pathlib import Path
 DEADLINE, ARMED, FENCED, PROCESS = "deadline", "armed", "fenced", "process"
 _TICK = 0.5
 """Seconds between passes, each of which feeds the watchdog and notices a deadline that was brought forward."""
+_MAX_ROUNDS = 3
+"""Scans of /proc per pass. Another container can name a cgroup after a fenced one, and keep forking into it."""
+_UNIFIED_MOUNTS = (b"/sys/fs/cgroup", b"/sys/fs/cgroup/unified")
 _WATCHDOG_TIMEOUT = 5
 _WDIOC_SETTIMEOUT, _WDIOC_GETTIMEOUT = 0xC0045706, 0x80045707
 _SIOCSIFFLAGS, _CLONE_NEWNET, _TFD_TIMER_ABSTIME, _MCL_CURRENT = 0x8914, 0x40000000, 1, 1
@@ -67,10 +70,25 @@ def _kill_fenced(directory: Path) -> set[int]:
     for file in _files(directory / FENCED):
         with suppress(FileNotFoundError):
             files[file.read_bytes()] = file
+    for name, file in files.items():
+        _kill_cgroup(name, file)
     killed = set[int]()
-    while files and (new := set(_kill_members(files)) - killed):  # Again, for those that were forked meanwhile.
+    for _ in range(_MAX_ROUNDS if files else 0):  # Again, for those that were forked meanwhile.
+        if not (new := set(_kill_members(files)) - killed):
+            break
         killed |= new
     return killed
+
+
+def _kill_cgroup(name: bytes, file: Path) -> None:
+    """Kill a cgroup's processes at once, where the kernel can.
+
+    Container root can nest cgroups deeper than PATH_MAX, and some kernels then fail to show /proc/PID/cgroup.
+    """
+    for mount in _UNIFIED_MOUNTS:
+        with suppress(OSError), open(os.open(b"%s/%s/cgroup.kill" % (mount, name), os.O_WRONLY), "wb", 0) as kill:
+            if file.exists():  # As in `_kill_members`. A later start has a new cgroup.
+                kill.write(b"1")
 
 
 def _kill_members(files: dict[bytes, Path]) -> Iterator[int]:

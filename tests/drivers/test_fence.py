@@ -1,5 +1,6 @@
 """The fence process, with plain processes in a cgroup."""
 
+import itertools
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.fence import process as fence_process
 from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.fence.process import now
 from lxdnode.drivers.linux import cgroup
@@ -90,6 +92,31 @@ async def test_process_that_cannot_exit_loses_its_network(fence: Fence, guest: s
     fence.arm("id", GROUP)
     show = ("nsenter", f"--target={guest.pid}", "--net", "ip", "link", "show", "up")
     within(scaled_timeout(10), "its interface is down", lambda: not run(*show))
+
+
+async def test_fencing_does_not_depend_on_the_scan_of_proc(
+    fence: Fence, guest: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here each scan misses the guest, and finds a new process of another container, as container root can arrange."""
+    unified = cgroup.detect().unified
+    if unified is None:
+        pytest.skip("not applicable: this host has only cgroup v1")
+    (unified / GROUP / "inner").mkdir(parents=True, exist_ok=True)
+    (unified / GROUP / "inner/cgroup.procs").write_text(str(guest.pid))
+    scans = itertools.count()
+
+    def scan(_files: object) -> list[int]:
+        number = next(scans)
+        assert number < 100, "the watchdog would starve"
+        return [number]
+
+    monkeypatch.setattr(fence_process, "_kill_members", scan)
+    for name in (fence_process.ARMED, fence_process.FENCED):
+        (fence.directory / name).mkdir(mode=0o700, parents=True)
+    fence.arm("id", GROUP)
+    fence_process.fence_all(fence.directory)
+    if (unified / GROUP / "cgroup.kill").exists():
+        assert guest.wait(scaled_timeout(10)) == -signal.SIGKILL
 
 
 async def test_missing_watchdog_is_reported(fence: Fence) -> None:
