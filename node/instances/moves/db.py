@@ -11,6 +11,7 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import cloud_init, name_reservations, validation, volatile
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances.failover.records import LEASES
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, check_created, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
@@ -38,6 +39,12 @@ def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_
     # The member that was moving it may be offline too. Anything that member writes later is rejected.
     if not (is_abandoned and container.phase == "moving"):
         check_created(container)
+    lease = tx.get(LEASES, str(container.member)) if is_abandoned else None
+    if lease and id in lease.containers and lease.state != "expired":
+        raise NodeError(
+            f'Cannot move container "{container.name}": it may run on its offline member until the lease of that '
+            "member expires. Wait for its failover"
+        )
     if instance_db.is_running(tx, id) and not live and not is_abandoned:
         raise NodeError(RUNNING_ERROR)
     if live and name != container.name:
