@@ -120,7 +120,10 @@ class Failover:
         )
         before = set(self._eligible)
         for id in self._affected(view, change):
-            self._follow_container(jobs, view, id)
+            try:
+                self._follow_container(jobs, view, id)
+            except Exception as error:  # One container's records must not crash the daemon at every start.
+                logger.error("failed to check the failover of a container", id=id, exc_info=error)
         if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
             self.lease.update(frozenset(self._eligible))
         if LEASES.name in tables:
@@ -226,7 +229,7 @@ class Failover:
             async with trio.open_nursery() as nursery:
                 for id in filter(self._is_replicated, list(self._eligible)):
                     nursery.start_soon(replicate, id)
-        if not any(self._runner.live(id) for id in self.lease.fence.registered()):
+        if self._runner.discovered.is_set() and not any(self._runner.live(id) for id in self.lease.fence.registered()):
             self.lease.stop()
 
 

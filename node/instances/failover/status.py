@@ -1,5 +1,6 @@
 """Describe how well a container is protected, for the API, the metrics and the health checks."""
 
+import re
 import time
 from collections.abc import Iterator
 from datetime import datetime
@@ -42,7 +43,8 @@ class FailoverStatus(msgspec.Struct):
 
 def interval(instance: Expanded) -> int:
     """Return the seconds between a container's replications."""
-    return int(instance.config.get(FAILOVER_INTERVAL) or DEFAULT_FAILOVER_INTERVAL)
+    value = instance.config.get(FAILOVER_INTERVAL, "")  # Anything, if it was imported before the key existed.
+    return int(value) if re.fullmatch("[0-9]{1,9}", value) else DEFAULT_FAILOVER_INTERVAL
 
 
 def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
