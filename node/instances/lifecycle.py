@@ -18,6 +18,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys
 from lxdnode.node.instances.driver import InstanceDriver
+from lxdnode.node.instances.failover.lease import NoLease
 from lxdnode.node.instances.intents import check_no_pending_intent
 from lxdnode.node.instances.moves.inflight import Transfers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
@@ -451,6 +452,10 @@ class Lifecycle:
             try:
                 await self.runner.start(id, "instance-restarted")
                 logger.info("container has rebooted", container=name)
+                return
+            except NoLease:
+                logger.warning("container has rebooted, and waits for this member's lease", container=name)
+                await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
                 return
             except Exception as error:  # Never crash the daemon.
                 logger.error("failed to restart container after its reboot", container=name, exc_info=error)

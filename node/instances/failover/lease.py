@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import structlog
 import trio
 
@@ -14,7 +15,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.fence.process import now
 from lxdnode.drivers.linux.timeouts import scaled_timeout
-from lxdnode.node.errors import NodeError, Unavailable, error_message
+from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
 from lxdnode.node.instances.failover import lease_db, policy
 from lxdnode.node.instances.failover.records import LEASES, Lease
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
@@ -34,6 +35,10 @@ _RESTART_DURATION = 120.0
 _START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
 
 
+class NoLease(Unavailable):
+    """A protected container cannot start, because its member has no lease."""
+
+
 class LeaseHolder:
     """Acquires, renews and releases this member's lease. A member without protected containers has none.
 
@@ -42,7 +47,8 @@ class LeaseHolder:
 
     Attributes:
         fence: This member's fence.
-        on_fenced: Called while the lease is held, with the ID of each container that was killed for lack of it.
+        on_fenced: Called while the lease is held, with the ID of each container that was killed or refused a
+            start for lack of it.
         error: Why the lease was not renewed or the watchdog is not used, or "".
     """
 
@@ -54,6 +60,7 @@ class LeaseHolder:
         self.error = self._watchdog_error = ""
         self._eligible: frozenset[str] | None = None
         self._starting: list[str] = []
+        self._refused: set[str] = set()
         self._token = ""
         self._watchdog: str | None = None
         """The watchdog with which this daemon last tried to start the fence."""
@@ -83,7 +90,7 @@ class LeaseHolder:
             A file that the start must find once it has created the first process, or None without protection.
 
         Raises:
-            Unavailable: This member has no lease.
+            NoLease: This member has no lease. If the container is meant to run, it starts once there is one.
             NodeError: The container has failed over.
         """
         id = instance.id
@@ -97,7 +104,8 @@ class LeaseHolder:
                     await self._next_step()
             file = self.fence.arm(id, self._cgroup_of(instance)) if self.is_held else None
             if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
-                raise Unavailable(
+                self._refused.add(id)
+                raise NoLease(
                     f'Cannot start container "{instance.name}": it has failover enabled, and this member has no lease '
                     f"({self.error or 'the cluster has not responded'})"
                 )
@@ -108,6 +116,11 @@ class LeaseHolder:
             self._starting.remove(id)
             self._wake.set()
 
+    def update_cgroup(self, instance: Expanded) -> None:
+        """Correct the registration of an adopted container, whose cgroup is known only once it is reattached."""
+        if instance.id in self.fence.registered() - self.fence.fenced():
+            self.fence.arm(instance.id, self._cgroup_of(instance))
+
     async def extend_for_restart(self) -> None:
         """Extend the lease, so that the next daemon process has time to start."""
         if self.is_held:
@@ -117,9 +130,13 @@ class LeaseHolder:
                     await self._next_step()
 
     def stop(self) -> None:
-        """Stop renewing, and stop the fence and its watchdog. No protected container may be running."""
+        """Stop renewing. Also stop the fence and its watchdog, unless a protected container is starting.
+
+        No protected container may be running.
+        """
         self._is_stopped = True
-        self.fence.stop()
+        if not self._starting:
+            self.fence.stop()
 
     async def run(self, _raft: object) -> None:
         """Maintain the lease until cancelled."""
@@ -131,7 +148,9 @@ class LeaseHolder:
                 self._set_error(self._watchdog_error)
             except Stale:
                 self._set_error(self._node.store.exclusion_reason or "this member cannot reach a quorum")
-            except (NodeError, DriverError, OSError) as error:
+            except Exception as error:  # Never crash the daemon.
+                if is_internal_error(error) and error_message(error) != self.error:
+                    logger.error("failed to renew the lease", exc_info=error)
                 self._set_error(error_message(error))
             self._node.members.lacks_lease = delay < math.inf and now() - self._renewed_at > SILENT_AFTER
             stepped, self._stepped = self._stepped, trio.Event()
@@ -160,20 +179,10 @@ class LeaseHolder:
         if await self._renew(started):
             for id in self._wanted() - fence.registered() if self._eligible is not None else ():
                 fence.arm(id, self._cgroup_of(expand(node.store.view(), id)))
-        record, duration = self._record(), max(policy.threshold(node.store.view()), self._min_duration)
-        containers = tuple(sorted(self._wanted() & {*self._listed(), *fence.registered()}))
-        if (
-            not self._token
-            or not record
-            or (record.duration, record.grace, record.containers)
-            != (
-                duration,
-                grace,
-                containers,
-            )
-        ):
-            await self._acquire(Lease(uuid.uuid4().hex, duration, grace, containers))
-            return 0.0
+        record, terms = self._record(), self._terms(grace)
+        if not self._token or not record or msgspec.structs.replace(record, token=terms.token) != terms:
+            await self._acquire(terms)
+            return 0.0 if self._listed() == terms.containers else _RENEW_INTERVAL
         if self._eligible is None:
             return _RENEW_INTERVAL
         for id in fence.registered() - {*self._listed(), *self._wanted(), *self._starting}:
@@ -181,11 +190,21 @@ class LeaseHolder:
                 self.on_fenced(id)
             else:
                 fence.disarm(id)
-        for id in fence.fenced() & self._wanted():
+        refused, self._refused = self._refused, set()
+        for id in refused | (fence.fenced() & self._wanted()):
             self.on_fenced(id)
         if not (self._wanted() or self._starting or fence.registered()):
             await self._release()
         return _RENEW_INTERVAL
+
+    def _terms(self, grace: float) -> Lease:
+        """Return the lease that this member should have, with a new token."""
+        view, listed = self._node.store.view(), set(self._listed())
+        # Switching failover off must not bring the deadline forward: the containers stay armed until the commit.
+        duration = policy.threshold(view) or (record.duration if (record := self._record()) else 0)
+        known = self._wanted() & {*listed, *self.fence.registered()}
+        containers = tuple(sorted(id for id in known if id in listed or policy.is_protected(view, id)))
+        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, containers)
 
     async def _start_fence(self) -> int:
         """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
@@ -215,13 +234,19 @@ class LeaseHolder:
         return True
 
     async def _acquire(self, lease: Lease) -> None:
-        member = self._node.member
+        """Acquire a lease. After a conflict, the containers that it would add are left for the next attempt.
+
+        Nothing is renewed meanwhile, and a guest or a restricted client can change its container's records at any rate.
+        """
+        member, may_add = self._node.member, True
 
         def write(tx: Tx) -> None:
-            # Should this commit late, a container that has since been started without protection must not be listed.
-            if not all(policy.is_protected(tx, id) for id in lease.containers):
-                raise NodeError("the containers were changed while the lease was being acquired")
-            lease_db.acquire(tx, member, lease)
+            nonlocal may_add
+            listed = set(old.containers if (old := tx.get(LEASES, str(member))) else ())
+            # Should this commit late, a container that has since been started without protection must not be added.
+            kept = tuple(id for id in lease.containers if id in listed or (may_add and policy.is_protected(tx, id)))
+            may_add = False
+            lease_db.acquire(tx, member, msgspec.structs.replace(lease, containers=kept))
 
         started = now()
         if self.fence.deadline > started + lease.duration:

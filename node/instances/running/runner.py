@@ -542,6 +542,7 @@ class Runner:
         if running is not None:
             await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
             await self._reattach(instance, running)
+            self.lease.update_cgroup(instance)
 
     async def kill_by_name(self, name: str) -> None:
         """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.

@@ -1,0 +1,177 @@
+"""A member's lease, with a real database and the fence's files, but without its processes."""
+
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+
+from lxdnode.drivers.fence import process
+from lxdnode.drivers.fence.control import Watchdog
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.failover import lease as lease_module
+from lxdnode.node.instances.failover import lease_db, status
+from lxdnode.node.instances.failover.lease import LeaseHolder
+from lxdnode.node.instances.failover.records import LEASES, SCHEMA_VERSION, Lease
+from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.members.records import CLUSTERS, Cluster
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.profiles.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.store.applied_index import WatermarkWriter
+from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.fsm.transaction import Transaction
+from tests.harness.raft import cluster as raft
+
+THRESHOLD = 600
+
+
+def configure(tx: Tx, id: str, config: dict[str, str]) -> None:
+    container = expand(tx, id).container
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, config=container.config | config))
+
+
+def populate(tx: Tx) -> None:
+    tx.level = SCHEMA_VERSION
+    tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
+    tx.put(SETTINGS, HEALING_THRESHOLD, Setting(str(THRESHOLD)), CLUSTER_EXTRA)
+    tx.put(POOLS, "p1", Pool(name="default", driver="btrfs"))
+    tx.register_name(KIND, "default", "p1")
+    profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
+    for id in ("one", "two"):
+        instance_db.reserve(tx, id, instance_db.ContainerSpec(name=id), instance_db.Host(1, 7, Range(10**5, 65536)), "")
+        instance_db.mark_created(tx, id)
+        configure(tx, id, {FAILOVER: "true"})
+
+
+@dataclass
+class Member:
+    store: Store
+    lease: LeaseHolder
+    cgroups: dict[str, str]
+    restarted: list[str] = field(default_factory=list)
+
+    async def commit(self, func: Callable[[Tx], None]) -> None:
+        await self.store.transact(func, requestor="test", request="test")
+
+    def instance(self, id: str) -> Expanded:
+        return expand(self.store.view(), id)
+
+    def record(self) -> Lease:
+        return self.store.view().get(LEASES, "1") or Lease("", 0, 0)
+
+    async def wait_listed(self, *ids: str) -> None:
+        await raft.within(scaled_timeout(10), lambda: self.lease.is_held and self.record().containers == ids)
+
+
+@pytest.fixture
+async def member(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Member]:
+    """A member whose lease lists the container `one`. It does not know yet that `two` is protected too."""
+    cluster = raft.Cluster(tmp_path, nursery)
+    await cluster.bootstrap(1)
+    assert cluster.leader is not None
+    store, cgroups = Store(cluster.leader, 1), dict[str, str]()
+    parts = {"store": store, "log": store.log, "watermark": WatermarkWriter(tmp_path, store)}
+    node: Any = SimpleNamespace(
+        **parts, member=1, directory=tmp_path, members=SimpleNamespace(), settings=SimpleNamespace(get=lambda _key: "")
+    )
+    lease = LeaseHolder(node, lambda instance: cgroups.get(instance.id, "no such cgroup"))
+    lease.fence.directory = tmp_path / "fence"
+    for name in (process.ARMED, process.FENCED):
+        (lease.fence.directory / name).mkdir(parents=True)
+    monkeypatch.setattr(lease.fence, "running", lambda: Watchdog("", 0))
+    created = Member(store, lease, cgroups)
+    lease.on_fenced = created.restarted.append
+    await created.commit(populate)
+    lease.update(frozenset({"one"}))
+    nursery.start_soon(lease.run, None)
+    await created.wait_listed("one")
+    yield created
+
+
+async def test_busy_container_does_not_block_the_lease(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A guest or a restricted client changes the containers' records just before each acquisition commits."""
+    commit, token = member.store.log.commit, member.record().token
+
+    async def commit_late(change: Transaction) -> object:
+        tx = Tx(member.store.log.state)
+        for id in ("one", "two"):
+            configure(tx, id, {"user.changed": change.id})
+        await commit(tx.transaction("test", "test", 1))
+        return await commit(change)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(member.store.log, "commit", commit_late)
+        member.lease.update(frozenset({"one", "two"}))
+        await raft.within(scaled_timeout(10), lambda: member.lease.is_held and member.record().token != token)
+        assert member.record().containers == ("one",)
+    member.lease.update(frozenset({"one", "two"}))
+    await member.wait_listed("one", "two")
+
+
+async def test_container_that_lost_its_protection_unnoticed_does_not_block_the_lease(member: Member) -> None:
+    await member.commit(lambda tx: configure(tx, "one", {FAILOVER: "false"}))
+    member.lease.update(frozenset({"one", "two"}))
+    await member.wait_listed("one", "two")
+
+
+async def test_switching_failover_off_keeps_the_deadline(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    deadlines, set_deadline, before = [], member.lease.fence.set_deadline, member.lease.fence.deadline
+
+    async def record(deadline: float) -> None:
+        deadlines.append(deadline)
+        await set_deadline(deadline)
+
+    monkeypatch.setattr(member.lease.fence, "set_deadline", record)
+    await member.commit(lambda tx: tx.delete(SETTINGS, HEALING_THRESHOLD, CLUSTER_EXTRA))
+    member.lease.update(frozenset({"one"}))
+    await raft.within(scaled_timeout(10), lambda: not member.lease.fence.directory.exists())
+    assert min(deadlines) >= before
+
+
+async def test_refused_start_is_repeated_with_the_lease(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(lease_module, "_START_TIMEOUT", 0)
+        patch.setattr(LeaseHolder, "is_held", False)
+        with pytest.raises(Unavailable, match="has no lease"):
+            async with member.lease.permit(member.instance("one")):
+                pass
+    await raft.within(scaled_timeout(10), lambda: member.restarted == ["one"])
+
+
+async def test_fence_outlives_a_shutdown_during_a_start(member: Member) -> None:
+    async with member.lease.permit(member.instance("one")):
+        member.lease.stop()
+    assert member.lease.fence.registered() == {"one"}
+
+
+async def test_adopted_container_is_registered_with_its_own_cgroup(member: Member) -> None:
+    member.cgroups["one"] = "former"
+    member.lease.update_cgroup(member.instance("one"))
+    assert (member.lease.fence.directory / process.ARMED / "one").read_text() == "former"
+
+
+async def test_container_is_not_taken_from_an_offline_member_before_the_expiry(member: Member) -> None:
+    tx, token = Tx(member.store.log.state), member.record().token
+    lease_db.revoke(tx, 1, token)
+    with pytest.raises(NodeError, match="Wait for its failover"):
+        move_db.begin(tx, "one", "one", "operation", is_abandoned=True)
+    lease_db.expire(tx, 1, token)
+    move_db.begin(tx, "one", "one", "operation", is_abandoned=True)
+
+
+async def test_interval_that_an_earlier_release_imported_is_ignored(member: Member) -> None:
+    await member.commit(lambda tx: configure(tx, "one", {FAILOVER_INTERVAL: "soon"}))
+    assert status.interval(member.instance("one")) == DEFAULT_FAILOVER_INTERVAL
