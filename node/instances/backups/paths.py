@@ -1,7 +1,9 @@
 """Paths of backup files on this member. Files are named by record ID, so a rename does not touch them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
+from urllib.parse import quote
 
 
 def backup_path(state: Path, id: str) -> Path:
@@ -16,3 +18,13 @@ def remove(state: Path, ids: Iterable[str]) -> None:
     """
     for id in ids:
         backup_path(state, id).unlink(missing_ok=True)
+
+
+def set_aside(state: Path, names: Mapping[str, str], directory: str) -> Path:
+    """Move backup files, given as names by ID, into a subdirectory under their names. Return that directory."""
+    target = state / "backups" / directory
+    target.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for id, name in names.items():
+        with suppress(FileNotFoundError):
+            backup_path(state, id).rename(target / f"{quote(name)[:200]}.{id[:8]}")
+    return target

@@ -208,7 +208,7 @@ def take_over(tx: Tx, id: str, host: instance_db.Host) -> None:
         raise NodeError(f'The replica lacks the volume "{name}"')
     groups = list(volumes_of(tx, instance, incomplete=True))
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
-    backups = tuple(tx.raw_records(BACKUPS.name, id))
+    backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if left or backups:
         suffix = DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime())
         divergence = Divergence(id, instance.qualified_name, suffix, tuple(left), backups)

@@ -87,14 +87,14 @@ class Divergence(Record, frozen=True):
         container: ID of the container.
         name: Its qualified name at the time.
         suffix: It ends with the UTC time of the failover.
-        backups: IDs of the container's backup files there, which are deleted, as after a move.
+        backups: Names of the container's backups there, by ID. They have no other record any longer.
     """
 
     container: str
     name: str
     suffix: str
     volumes: tuple[VolumeRef, ...] = ()
-    backups: tuple[str, ...] = ()
+    backups: dict[str, str] = {}
 
 
 LEASES = Table("leases", Lease)

@@ -9,7 +9,7 @@ import structlog
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.backups.paths import remove as remove_backups
+from lxdnode.node.instances.backups import paths as backup_paths
 from lxdnode.node.instances.failover import db, policy
 from lxdnode.node.instances.failover.monitor import should_run
 from lxdnode.node.instances.failover.records import DIVERGENCES, Divergence, VolumeRef
@@ -110,7 +110,9 @@ class Takeovers:
             for volume in divergence.volumes:
                 with suppress(NotFound):  # The pool has been deleted.
                     await self._rename(volume, divergence)
-            remove_backups(node.directory, divergence.backups)
+            if divergence.backups:
+                kept = backup_paths.set_aside(node.directory, divergence.backups, _renamed(divergence))
+                logger.warning("keeping the backups of a container that has failed over", path=str(kept))
             request = f"keep the diverged data of container {divergence.name}"
             await self._transact(lambda tx: tx.delete(DIVERGENCES, key, group), request)
         logger.warning("keeping diverged data (see lxd-node adopt and forget)", name=_renamed(divergence))
