@@ -87,7 +87,8 @@ async def test_no_demotion_while_needed_voter_has_hung_disk(tmp_path: Path, nurs
     own = leader.identity.member
     leaving, hanging = cluster.logs.keys() - {own}
     await cluster.logs[hanging].wait_until_caught_up()
-    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=SimpleNamespace(number=lambda _key: 3))
+    settings, members = SimpleNamespace(number=lambda _key: 3), SimpleNamespace(stopping=set)
+    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=settings, members=members)
     nursery.start_soon(voters.run, node, cast(Any, None), leader)
     cluster.logs[hanging]._workers[0].submit(cast(Any, mended.wait), lambda _failure: None)
     try:
@@ -112,7 +113,8 @@ async def test_spare_with_recently_hung_disk_is_not_promoted(
     own, spare = leader.identity.member, cluster.logs[4]
     dead = cluster.follower.identity.member
     await spare.wait_until_caught_up()
-    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=SimpleNamespace(number=lambda _key: 3))
+    settings, members = SimpleNamespace(number=lambda _key: 3), SimpleNamespace(stopping=set)
+    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=settings, members=members)
     spare._workers[0].submit(cast(Any, mended.wait), lambda _failure: None)
     try:
         before = leader.status().last
