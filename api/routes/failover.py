@@ -25,7 +25,7 @@ blueprint = ApiBlueprint("failover", __name__)
 async def list_protected(request: ApiRequest) -> Response:
     """List the containers of all projects that have `cluster.failover=true`, with their protection and replica age."""
     view = await request.view()
-    statuses = [status.status_of(view, instance) for instance in status.requested(view)]
+    statuses = [status.status_of(view, instance, request.node.members) for instance in status.requested(view)]
     return sync(sorted(statuses, key=lambda item: (item.project, item.name)))
 
 

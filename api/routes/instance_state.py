@@ -69,7 +69,7 @@ async def show_state(request: ApiRequest) -> Response:
     container = await find_local_container(request)
     state, view = await states.read(request.services.containers.runner, container), request.node.store.view()
     if failover_policy.is_requested(view, container.container):
-        state["failover"] = failover_status.status_of(view, container)
+        state["failover"] = failover_status.status_of(view, container, request.node.members)
     return sync(state)
 
 

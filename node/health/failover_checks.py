@@ -28,7 +28,7 @@ def _containers(context: Context, failover: Failover) -> Iterator[Finding]:
     stranded = {id for _member, lease in view.all(LEASES) for id in lease.problems}
     for id in sorted(id for id in {*own, *stranded, *failover.failing()} if view.get(CONTAINERS, id)):
         instance = expand(view, id)
-        current, errors = status.status_of(view, instance), failover.errors(id)
+        current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
         if current.status == "Degraded" and id in own:
             kind = "Replica is out of date"
         elif current.status == "Unprotected" and id in own | stranded:

@@ -141,7 +141,7 @@ def choose_member(
             continue
         reason = (
             unsuitable(view, member, workload)
-            or _unscheduled(view, number, group)
+            or unscheduled(view, number, group)
             or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
             or (_lacks_memory(workload, memory.get(number)) if needs_memory else "")
         )
@@ -243,7 +243,8 @@ def unsuitable(view: View, member: Member, workload: Workload) -> str:
     return ""
 
 
-def _unscheduled(view: View, number: int, group: str) -> str:
+def unscheduled(view: View, number: int, group: str = "") -> str:
+    """Return why a member is not chosen automatically, optionally from a group, or "" if it can be."""
     settings = settings_of(view, number)
     if group and group not in settings.groups:
         return f'is not in the group "{group}"'

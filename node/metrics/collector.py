@@ -153,7 +153,7 @@ class Metrics:
     def _add_failover(self, samples: Samples) -> None:
         view = self._node.store.view()
         for instance in failover_status.requested(view, self._node.member):
-            status = failover_status.status_of(view, instance)
+            status = failover_status.status_of(view, instance, self._node.members)
             samples.add("lxd_node_failover_protected", status.status != "Unprotected", status.name, status.project)
             if status.replica_age is not None:
                 labels = (status.name, status.project, status.standby)

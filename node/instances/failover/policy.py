@@ -137,6 +137,8 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
         return "the cluster needs three voters to keep its quorum when a member fails (a witness can be the third)"
     others = [member for member in members if member.number != instance.container.member]
     reasons = {member.name: placement.unsuitable(view, member, workload(instance)) for member in others}
+    if not needs_replica(view, instance):  # Only a standby can be named explicitly.
+        reasons = {member.name: placement.unscheduled(view, member.number) or reasons[member.name] for member in others}
     # An evacuated member is expected back.
     if all(reason and reason != placement.EVACUATED for reason in reasons.values()):
         return "no other member can run it: " + "; ".join(f"{name} {reason}" for name, reason in reasons.items())

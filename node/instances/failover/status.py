@@ -11,6 +11,7 @@ from lxdnode.node.instances.failover import db, policy
 from lxdnode.node.instances.failover.records import FAILING_OVER, LEASES, SCHEMA_VERSION, replicas_of
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
+from lxdnode.node.members.members import Members
 from lxdnode.node.profiles.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
@@ -54,8 +55,8 @@ def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
             yield expand(view, id)
 
 
-def status_of(view: View, instance: Expanded) -> FailoverStatus:
-    """Return the protection of a container that asks for failover, according to the database."""
+def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatus:
+    """Return the protection of a container that asks for failover."""
     owner = instance.container.member
     status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
     replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
@@ -71,14 +72,14 @@ def status_of(view: View, instance: Expanded) -> FailoverStatus:
         status.status, status.message = "Failing over", "its new member is preparing the volumes"
     elif lease and instance.id in lease.targets:
         status.status, status.message = "Failing over", f"{name_of(view, lease.targets[instance.id])} is taking over"
-    elif reason := _why_unprotected(view, instance, [member for member, _replica in complete]):
+    elif reason := _why_unprotected(view, instance, [member for member, _replica in complete], members):
         status.status, status.message = "Unprotected", reason
     elif (status.replica_age or 0) > _LATE_FACTOR * interval(instance) + _LATE_MARGIN:
         status.status, status.message = "Degraded", f"its replica is {status.replica_age} seconds old"
     return status
 
 
-def _why_unprotected(view: View, instance: Expanded, standbys: list[int]) -> str:
+def _why_unprotected(view: View, instance: Expanded, standbys: list[int], members: Members) -> str:
     """Return why a container would not fail over, given the IDs of the members that have a complete replica."""
     lease = view.get(LEASES, str(instance.container.member))
     if lease and instance.id in lease.problems:
@@ -95,6 +96,7 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int]) -> str
         if not standbys:
             return "it has no complete replica yet"
         obstacles = db.standby_obstacles(view, instance)
+        obstacles |= dict.fromkeys(set(standbys) - {member.number for member in members.online()}, "is offline")
         if all(obstacles.get(member) for member in standbys):
             return f"its standby {name_of(view, standbys[0])} {obstacles[standbys[0]]}"
     return "" if lease and instance.id in lease.containers else "its member has no lease for it yet"

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -81,6 +82,7 @@ def test_container_fails_over_with_its_volume_and_snapshots(cluster: Cluster, we
     write(web, "/root/note", "in the snapshot")
     web.lxc("snapshot", NAME, "kept")
     web.lxc("storage", "volume", "snapshot", "default", "data", "kept")
+    web.post(f"{URL}/backups", {"name": "nightly", "instance_only": True})
     large = os.urandom(8 << 20)
     web.call("POST", f"{URL}/files?path=/root/large", large)
     replicate(web)
@@ -135,6 +137,8 @@ def check_diverged_data(old: Daemon) -> None:
     [name] = [orphan.rpartition("/")[2] for orphan in orphans() if "/containers/" in orphan]
     volume = "data" + name.removeprefix(NAME)
     within(scaled_timeout(20), "adoption", lambda: old.command("adopt", "--yes", name, f"default_{volume}"))
+    [backup] = (old.directory / "backups" / name).glob("nightly.*")
+    assert tarfile.is_tarfile(backup)
     old.lxc("start", name)
     assert old.lxc("exec", name, "--", "cat", "/root/note", "/data/note").stdout == b"diverged" * 2
     adopted, original = (old.get(f"/1.0/instances/{one}")["expanded_config"] for one in (name, NAME))
@@ -211,6 +215,21 @@ def check_unusable_standby(api: Daemon) -> None:
     api.delete(f"{VOLUME}?target=m3")
     api.post("/1.0/cluster/members/m2/state", {"action": "restore"})
     wait_for(status="Protected", standby="m2")
+
+
+@pytest.mark.slow
+def test_offline_standby_is_reported(cluster: Cluster, web: Daemon) -> None:
+    owner = cluster[1]
+    failover.wait_for_voters(cluster)
+    owner.lxc("config", "set", "cluster.offline_threshold", "11")
+    cluster[2].kill()
+    try:
+        offline = "its standby m2 is offline"
+        within(scaled_timeout(30), offline, lambda: failover.status(owner, NAME)["message"] == offline)
+    finally:
+        cluster[2].start().wait_ready()
+        owner.lxc("config", "unset", "cluster.offline_threshold")
+    failover.wait_protected(web, NAME)
 
 
 @pytest.mark.slow
