@@ -39,6 +39,8 @@ async def run(node: Node, raft: RaftNode) -> None:
                     await _step(node, view, due)
             except NodeError as error:  # Leadership or quorum was lost. The next leader continues.
                 logger.info("failed to update a lease", error=str(error))
+            except Exception as error:  # It would otherwise crash each member that becomes the leader.
+                logger.error("failed to update a lease", exc_info=error)
             with trio.move_on_after(_POLL_INTERVAL if view.raw_records(LEASES.name, "") else math.inf):
                 await anext(changes)
 
