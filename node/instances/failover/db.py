@@ -27,6 +27,7 @@ from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.db import members, name_of
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
@@ -34,6 +35,7 @@ from lxdnode.node.store.tables import Tx, View
 
 DIVERGED = "-diverged-"
 """What follows the original name of a volume that a failover has left behind, and precedes the time."""
+_MAX_NAME_LENGTH = 63
 _FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
 """The keys that describe the files of a root volume. They are rolled back together with the files."""
 
@@ -112,6 +114,24 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
             return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
     is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
     return "has yet to return and set its old data of the container aside" if is_left else ""
+
+
+def diverged_suffix(at: float) -> str:
+    """Return what is appended to the names of the volumes that were left behind at a Unix time."""
+    return DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
+
+
+def diverged_name(volume: VolumeRef, id: str, suffix: str) -> str:
+    """Return the name under which a volume of the container `id` is kept as an orphan.
+
+    A container's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
+    """
+    if volume.kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
+        return volume.name + suffix
+    name, slash, snapshot = volume.name.partition("/")
+    if (excess := len(name) + len(suffix) - _MAX_NAME_LENGTH) > 0:
+        name = name[: -min(excess + 4, len(split_qualified(name)[1]) - 1) or None] + id[:4]
+    return name + suffix + slash + snapshot
 
 
 # Replicas
@@ -210,8 +230,7 @@ def take_over(tx: Tx, id: str, host: instance_db.Host) -> None:
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
     backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if left or backups:
-        suffix = DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime())
-        divergence = Divergence(id, instance.qualified_name, suffix, tuple(left), backups)
+        divergence = Divergence(id, instance.qualified_name, diverged_suffix(time.time()), tuple(left), backups)
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
     move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=True)
     move_db.complete(tx, id, instance.name, FAILING_OVER, host)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import structlog
 
-from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances.failover import db, policy
@@ -148,10 +148,13 @@ class Standby:
                 await self._transact(delete)
 
     async def _keep_as_orphans(self, id: str, replica: Replica) -> None:
-        for copy in replica.copies:
+        """Create volumes from a replica. They get other names if anything, such as an interrupted move, has theirs."""
+        copies = [copy for copy in replica.copies if policy.is_replicated(self._node.store.view(), copy.volume.pool)]
+        taken = [await self._storage.driver(copy.volume.pool).has_volume(host_volume(copy.volume)) for copy in copies]
+        for copy in copies:
             pool, volume = copy.volume.pool, host_volume(copy.volume)
-            if not policy.is_replicated(self._node.store.view(), pool):
-                continue
+            if any(taken):
+                volume = Volume(volume.kind, db.diverged_name(copy.volume, id, db.diverged_suffix(replica.taken_at)))
             if not await self._storage.driver(pool).has_volume(volume):
                 await replicas_in(self._storage, pool).promote(_RECEIVED + id, copy.name, volume)
             if volume.kind is Kind.CONTAINER:

@@ -18,7 +18,6 @@ from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
-from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db
 from lxdnode.node.storage.instance_volumes import Storage
@@ -26,7 +25,6 @@ from lxdnode.node.storage.pools import apply_size
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
-_MAX_NAME_LENGTH = 63
 
 
 class Takeovers:
@@ -115,24 +113,18 @@ class Takeovers:
                 logger.warning("keeping the backups of a container that has failed over", path=str(kept))
             request = f"keep the diverged data of container {divergence.name}"
             await self._transact(lambda tx: tx.delete(DIVERGENCES, key, group), request)
-        logger.warning("keeping diverged data (see lxd-node adopt and forget)", name=_renamed(divergence))
+        logger.warning("keeping diverged data (see lxd-node adopt and forget)", container=divergence.name)
 
     async def _rename(self, left: VolumeRef, divergence: Divergence) -> None:
         storage, runner, volume = self._storage, self._containers.runner, host_volume(left)
         driver = storage.driver(left.pool)
         if volume in set(volumes_db.member_volumes(self._node.store.view(), left.pool, self._node.member)):
             return  # The volume was deleted by hand, and its name has been used again.
-        match volume.kind:
-            case Kind.CONTAINER:
-                await runner.kill_by_name(volume.name)
-                new = _renamed(divergence)
-            case Kind.SNAPSHOT:
-                new = f"{_renamed(divergence)}/{volume.name.partition('/')[2]}"
-            case Kind.CUSTOM:
-                volume_snapshots.drop_intents(self._node.local_state, left.id)
-                new = volume.name + divergence.suffix
-            case _:
-                new = volume.name + divergence.suffix
+        if volume.kind is Kind.CONTAINER:
+            await runner.kill_by_name(volume.name)
+        elif volume.kind is Kind.CUSTOM:
+            volume_snapshots.drop_intents(self._node.local_state, left.id)
+        new = db.diverged_name(left, divergence.container, divergence.suffix)
         if await driver.has_volume(volume) and not await driver.has_volume(Volume(volume.kind, new)):
             await driver.rename_volume(volume, new)
         if volume.kind is Kind.CONTAINER:
@@ -142,10 +134,3 @@ class Takeovers:
 
     async def _transact(self, func: Callable[[Tx], None], request: str, *, waits: bool = False) -> None:
         await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request, waits=waits)
-
-
-def _renamed(divergence: Divergence) -> str:
-    """Return the qualified name of a container's diverged data, shortened so that it can be adopted."""
-    name = divergence.name
-    excess = len(name) + len(divergence.suffix) - _MAX_NAME_LENGTH
-    return (name[: -min(excess, len(split_qualified(name)[1]) - 1) or None] if excess > 0 else name) + divergence.suffix

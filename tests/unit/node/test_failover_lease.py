@@ -14,12 +14,13 @@ from lxdnode.drivers.fence import process
 from lxdnode.drivers.fence.control import Watchdog
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.failover import db, lease_db, status
 from lxdnode.node.instances.failover import lease as lease_module
-from lxdnode.node.instances.failover import lease_db, status
 from lxdnode.node.instances.failover.lease import LeaseHolder
-from lxdnode.node.instances.failover.records import LEASES, SCHEMA_VERSION, Lease
+from lxdnode.node.instances.failover.records import LEASES, SCHEMA_VERSION, Lease, VolumeRef
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
@@ -175,3 +176,9 @@ async def test_container_is_not_taken_from_an_offline_member_before_the_expiry(m
 async def test_interval_that_an_earlier_release_imported_is_ignored(member: Member) -> None:
     await member.commit(lambda tx: configure(tx, "one", {FAILOVER_INTERVAL: "soon"}))
     assert status.interval(member.instance("one")) == DEFAULT_FAILOVER_INTERVAL
+
+
+def test_diverged_data_of_similar_long_names_stays_apart() -> None:
+    volumes = [VolumeRef(id, "default", Kind.CONTAINER, "x" * 50 + id) for id in ("1111", "2222")]
+    names = {db.diverged_name(volume, volume.id, db.diverged_suffix(0)) for volume in volumes}
+    assert [len(name) for name in names] == [63, 63]
