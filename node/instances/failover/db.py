@@ -121,14 +121,14 @@ def diverged_suffix(at: float) -> str:
     return DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
 
 
-def diverged_name(volume: VolumeRef, id: str, suffix: str) -> str:
+def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
     """Return the name under which a volume of the container `id` is kept as an orphan.
 
     A container's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
     """
-    if volume.kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
-        return volume.name + suffix
-    name, slash, snapshot = volume.name.partition("/")
+    if kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
+        return name + suffix
+    name, slash, snapshot = name.partition("/")
     if (excess := len(name) + len(suffix) - _MAX_NAME_LENGTH) > 0:
         name = name[: -min(excess + 4, len(split_qualified(name)[1]) - 1) or None] + id[:4]
     return name + suffix + slash + snapshot

@@ -151,10 +151,11 @@ class Standby:
         """Create volumes from a replica. They get other names if anything, such as an interrupted move, has theirs."""
         copies = [copy for copy in replica.copies if policy.is_replicated(self._node.store.view(), copy.volume.pool)]
         taken = [await self._storage.driver(copy.volume.pool).has_volume(host_volume(copy.volume)) for copy in copies]
+        suffix = db.diverged_suffix(replica.taken_at)
         for copy in copies:
             pool, volume = copy.volume.pool, host_volume(copy.volume)
             if any(taken):
-                volume = Volume(volume.kind, db.diverged_name(copy.volume, id, db.diverged_suffix(replica.taken_at)))
+                volume = Volume(volume.kind, db.diverged_name(volume.kind, volume.name, id, suffix))
             if not await self._storage.driver(pool).has_volume(volume):
                 await replicas_in(self._storage, pool).promote(_RECEIVED + id, copy.name, volume)
             if volume.kind is Kind.CONTAINER:

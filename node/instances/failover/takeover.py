@@ -109,7 +109,8 @@ class Takeovers:
                 with suppress(NotFound):  # The pool has been deleted.
                     await self._rename(volume, divergence)
             if divergence.backups:
-                kept = backup_paths.set_aside(node.directory, divergence.backups, _renamed(divergence))
+                name = db.diverged_name(Kind.CONTAINER, divergence.name, divergence.container, divergence.suffix)
+                kept = backup_paths.set_aside(node.directory, divergence.backups, name)
                 logger.warning("keeping the backups of a container that has failed over", path=str(kept))
             request = f"keep the diverged data of container {divergence.name}"
             await self._transact(lambda tx: tx.delete(DIVERGENCES, key, group), request)
@@ -124,7 +125,7 @@ class Takeovers:
             await runner.kill_by_name(volume.name)
         elif volume.kind is Kind.CUSTOM:
             volume_snapshots.drop_intents(self._node.local_state, left.id)
-        new = db.diverged_name(left, divergence.container, divergence.suffix)
+        new = db.diverged_name(left.kind, left.name, divergence.container, divergence.suffix)
         if await driver.has_volume(volume) and not await driver.has_volume(Volume(volume.kind, new)):
             await driver.rename_volume(volume, new)
         if volume.kind is Kind.CONTAINER:

@@ -20,7 +20,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.failover import db, lease_db, status
 from lxdnode.node.instances.failover import lease as lease_module
 from lxdnode.node.instances.failover.lease import LeaseHolder
-from lxdnode.node.instances.failover.records import LEASES, SCHEMA_VERSION, Lease, VolumeRef
+from lxdnode.node.instances.failover.records import LEASES, SCHEMA_VERSION, Lease
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
@@ -179,6 +179,5 @@ async def test_interval_that_an_earlier_release_imported_is_ignored(member: Memb
 
 
 def test_diverged_data_of_similar_long_names_stays_apart() -> None:
-    volumes = [VolumeRef(id, "default", Kind.CONTAINER, "x" * 50 + id) for id in ("1111", "2222")]
-    names = {db.diverged_name(volume, volume.id, db.diverged_suffix(0)) for volume in volumes}
+    names = {db.diverged_name(Kind.CONTAINER, "x" * 50 + id, id, db.diverged_suffix(0)) for id in ("1111", "2222")}
     assert [len(name) for name in names] == [63, 63]
