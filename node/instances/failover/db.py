@@ -10,6 +10,7 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover import policy
 from lxdnode.node.instances.failover.records import (
     DIVERGENCES,
@@ -25,7 +26,8 @@ from lxdnode.node.instances.failover.records import (
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.members.db import name_of
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
@@ -33,6 +35,7 @@ from lxdnode.node.store.tables import Tx, View
 
 DIVERGED = "-diverged-"
 """What follows the original name of a volume that a failover has left behind, and precedes the time."""
+_MAX_NAME_LENGTH = 63
 _FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
 """The keys that describe the files of a root volume. They are rolled back together with the files."""
 
@@ -92,6 +95,43 @@ def copy_of(replica: Replica, volume: VolumeRef) -> Copy | None:
 def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
     """Return the name of a volume that a container needs and that a replica lacks, or "" if it is complete."""
     return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
+
+
+def standby_obstacles(view: View, instance: Expanded) -> dict[int, str]:
+    """Return, by member ID, why each other member could not start a container from a replica, or "" if it could."""
+    workload = policy.workload(instance)
+    return {
+        member.number: placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
+        for member in members(view)
+        if member.number != instance.container.member
+    }
+
+
+def _name_conflict(view: View, instance: Expanded, member: int) -> str:
+    """Describe the other data that a member has under the name of one of a container's volumes, or return ""."""
+    for _name, disk in policy.volume_disks(instance):
+        if policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
+            return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
+    is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
+    return "has yet to return and set its old data of the container aside" if is_left else ""
+
+
+def diverged_suffix(at: float) -> str:
+    """Return what is appended to the names of the volumes that were left behind at a Unix time."""
+    return DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
+
+
+def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
+    """Return the name under which a volume of the container `id` is kept as an orphan.
+
+    A container's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
+    """
+    if kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
+        return name + suffix
+    name, slash, snapshot = name.partition("/")
+    if (excess := len(name) + len(suffix) - _MAX_NAME_LENGTH) > 0:
+        name = name[: -min(excess + 4, len(split_qualified(name)[1]) - 1) or None] + id[:4]
+    return name + suffix + slash + snapshot
 
 
 # Replicas
@@ -188,10 +228,9 @@ def take_over(tx: Tx, id: str, host: instance_db.Host) -> None:
         raise NodeError(f'The replica lacks the volume "{name}"')
     groups = list(volumes_of(tx, instance, incomplete=True))
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
-    backups = tuple(tx.raw_records(BACKUPS.name, id))
+    backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if left or backups:
-        suffix = DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime())
-        divergence = Divergence(id, instance.qualified_name, suffix, tuple(left), backups)
+        divergence = Divergence(id, instance.qualified_name, diverged_suffix(time.time()), tuple(left), backups)
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
     move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=True)
     move_db.complete(tx, id, instance.name, FAILING_OVER, host)

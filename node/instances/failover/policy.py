@@ -5,12 +5,15 @@ from ipaddress import ip_address
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.proxy import device as proxy
+from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover.records import SCHEMA_VERSION
 from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand
 from lxdnode.node.members import db as member_db
+from lxdnode.node.networks.records import find_bridge
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -105,6 +108,8 @@ def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
         case "disk":
             source = device.get("source", "")
             return f"mounts the host's {source}" if source.startswith("/") else ""
+        case "nic" if has_fan_address(view, device):
+            return "has a static address on a fan, which is reachable only on one member (unset ipv4.address)"
         case "nic":
             return "is an interface of the host" if device.get("nictype") in ("physical", "sriov") else ""
         case "proxy":
@@ -117,6 +122,12 @@ def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
     return f"is a {device.get('type')} device of the host"
 
 
+def has_fan_address(view: View, nic: Mapping[str, str]) -> bool:
+    """Return whether a NIC has a static address on a fan network, where each member has its own subnet."""
+    network = find_bridge(view, nic.get("network") or nic.get("parent", "")) if is_set(nic, "ipv4.address") else None
+    return network is not None and is_fan(network.config)
+
+
 def cluster_obstacle(view: View, instance: Expanded) -> str:
     """Return why the cluster, as it is configured, could not start a container elsewhere, or "" if it could."""
     if not member_db.is_clustered(view):
@@ -126,6 +137,8 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
         return "the cluster needs three voters to keep its quorum when a member fails (a witness can be the third)"
     others = [member for member in members if member.number != instance.container.member]
     reasons = {member.name: placement.unsuitable(view, member, workload(instance)) for member in others}
+    if not needs_replica(view, instance):  # Only a standby can be named explicitly.
+        reasons = {member.name: placement.unscheduled(view, member.number) or reasons[member.name] for member in others}
     # An evacuated member is expected back.
     if all(reason and reason != placement.EVACUATED for reason in reasons.values()):
         return "no other member can run it: " + "; ".join(f"{name} {reason}" for name, reason in reasons.items())
@@ -166,7 +179,9 @@ def check(tx: Tx, id: str) -> None:
     if reason := cluster_obstacle(view, instance) or obstacle(view, instance) or volume_obstacle(view, instance):
         raise Invalid(f'Container "{instance.name}" cannot have {FAILOVER}=true: {reason}')
     standby = instance.config.get(FAILOVER_STANDBY)
-    if standby and standby not in {member.name for member in member_db.hosts(view)}:
+    # A standby that has since been renamed or removed must not block other changes.
+    old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(CONTAINERS, id) else None
+    if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
         raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run containers')
     require_schema_version(tx, SCHEMA_VERSION, "Protected containers")
 
@@ -194,7 +209,7 @@ def check_transaction(tx: Tx) -> None:
         old, new = expand(tx.peek, id) if tx.peek.get(CONTAINERS, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
-        elif not is_own and (old is None or dict(volume_disks(old)) != dict(volume_disks(new))):
+        elif old is None or dict(volume_disks(old)) != dict(volume_disks(new)):
             _check_volumes_unprotected(view, new)
 
 
@@ -215,7 +230,7 @@ def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
     for _name, disk in volume_disks(instance):
         id = attached_volume(view, instance, disk)
         for user in _volume_users(view, id) if id else ():
-            if is_requested(view, user.container):
+            if user.id != instance.id and is_requested(view, user.container):
                 raise Invalid(
                     f'Cannot attach volume "{disk["source"]}" to container "{instance.name}": it fails over together '
                     f'with container "{user.name}". Detach it there, or unset {FAILOVER}'
