@@ -126,7 +126,8 @@ async def test_missing_watchdog_is_reported(fence: Fence) -> None:
 
 
 @pytest.mark.lab
-async def test_watchdog_fires_only_when_both_processes_are_gone(fence: Fence) -> None:
+async def test_watchdog_fires_only_when_both_processes_are_gone(fence: Fence, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lxdnode.drivers.fence.control._START_TIMEOUT", scaled_timeout(10))
     if not has_module("softdog"):
         pytest.skip("this kernel has no software watchdog")
 
