@@ -2,7 +2,7 @@
 
 import { QueryClientProvider } from "@tanstack/react-query";
 import { createRoot } from "react-dom/client";
-import { BrowserRouter } from "react-router-dom";
+import { RouterProvider, createBrowserRouter } from "react-router-dom";
 import { Layout, applyTheme } from "./Layout";
 import { session, start } from "./api/client";
 import { cache, messageOf, useApi } from "./api/live";
@@ -49,12 +49,15 @@ function App({ error }: { error: string }) {
 applyTheme();
 // Pasting a link into a tab that shows the UI changes only the fragment.
 addEventListener("hashchange", () => location.hash.startsWith("#login=") && location.reload());
-void redeemLink().then((error) =>
+void redeemLink().then((error) => {
+  // Only this kind of router lets a page block navigation.
+  const router = createBrowserRouter([{ path: "*", element: <App error={error} /> }], {
+    basename: "/ui",
+    future: { v7_relativeSplatPath: true },
+  });
   createRoot(document.getElementById("root")!).render(
     <QueryClientProvider client={cache}>
-      <BrowserRouter basename="/ui" future={{ v7_startTransition: true, v7_relativeSplatPath: true }}>
-        <App error={error} />
-      </BrowserRouter>
+      <RouterProvider router={router} future={{ v7_startTransition: true }} />
     </QueryClientProvider>,
-  ),
-);
+  );
+});

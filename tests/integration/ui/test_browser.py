@@ -78,6 +78,7 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
     ui.link("edited").click()  # The list has updated itself.
     add_key(ui, "limits.memory", "64MiB")
     ui.see("percentage of the host's memory")
+    ui.link("History").click()  # Playwright declines to discard the input.
     cluster[1].patch(url, {"config": {"user.theirs": "1"}})
     ui.button("Save").click()
     ui.see("this was changed while you were editing")
@@ -91,6 +92,16 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
     assert ui.accessibility_violations() == []
     ui.confirm("Revert")
     assert cluster[1].get(url)["config"] == {"user.theirs": "1"}
+
+
+@pytest.mark.slow
+def test_rename_instance(ui: Ui, cluster: Cluster) -> None:
+    create(cluster[1], "default", "old", target="m2")
+    ui.go("/instances/old")
+    ui.confirm("Rename", {"New name": "new"})
+    expect(ui.page.get_by_role("heading", name="new")).to_be_visible()
+    assert cluster[1].get("/1.0/instances") == ["/1.0/instances/new"]
+    assert ui.take_errors(DELETED) == []
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 /** Edit any object of the API as a form or as YAML. A concurrent change is detected by its ETag. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from "react";
+import { useBlocker } from "react-router-dom";
 import { parse } from "yaml";
 import { type Fetched, call, get } from "../api/client";
 import { cache, hasStatus, messageOf, useApi } from "../api/live";
@@ -72,6 +73,17 @@ export function Editor(props: Props) {
   );
 }
 
+/** Ask before the user leaves the page, for as long as this is rendered. */
+function AskBeforeLeaving() {
+  useBlocker(() => !confirm("Discard your unsaved changes?"));
+  useEffect(() => {
+    const ask = (event: Event) => event.preventDefault();
+    addEventListener("beforeunload", ask);
+    return () => removeEventListener("beforeunload", ask);
+  }, []);
+  return null;
+}
+
 function Form({
   url,
   fields,
@@ -90,13 +102,6 @@ function Form({
   const { base, value, yaml } = draft ?? { base: current, value: current.data };
   const read = () => (yaml === undefined ? value : fromYaml(yaml));
   const change = (changed: Editable) => setDraft({ base, value: { ...value, ...changed } });
-  const isDirty = draft !== undefined;
-  useEffect(() => {
-    if (!isDirty) return;
-    const ask = (event: Event) => event.preventDefault();
-    addEventListener("beforeunload", ask);
-    return () => removeEventListener("beforeunload", ask);
-  }, [isDirty]);
   const reset = () => {
     setDraft(undefined);
     setConflict(undefined);
@@ -137,6 +142,7 @@ function Form({
 
   return (
     <form className="editor stack" onSubmit={onSubmit}>
+      {draft && <AskBeforeLeaving />}
       <div className="segments" role="group" aria-label="Editor">
         <button type="button" aria-pressed={!isYaml} onClick={showForm}>
           Form

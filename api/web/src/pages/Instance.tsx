@@ -50,6 +50,7 @@ export function Instance() {
       actions={
         loaded.data && (
           <>
+            <Rename instance={loaded.data} url={url} />
             <Move instance={loaded.data} url={url} />
             <Export instance={loaded.data} url={url} />
             <PowerActions instances={[loaded.data]} onDeleted={() => navigate(link("/instances"))} />
@@ -306,6 +307,25 @@ function Move({ instance, url }: Props) {
           label="Keep its processes running. This needs CRIU; otherwise it is stopped and started again"
         />
       )}
+    </DialogAction>
+  );
+}
+
+function Rename({ instance, url }: Props) {
+  const { api, link } = useScope();
+  const navigate = useNavigate();
+  const rename = async (name: string) => {
+    await call("POST", api(url), { name });
+    navigate(link(path`/instances/${name}`), { replace: true });
+  };
+  return (
+    <DialogAction
+      label="Rename"
+      title={`Rename instance ${instance.name}`}
+      disabled={isActive(instance)}
+      run={({ text }) => rename(text("name"))}
+    >
+      <Input label="New name" name="name" required defaultValue={instance.name} help="Letters, digits and hyphens" />
     </DialogAction>
   );
 }
