@@ -331,7 +331,7 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
     failover.set_threshold(pool.two, 20)
     failover.wait_protected(pool.two, "c1")
     pool.one.post(f"{C1}/exec", {"command": ["sh", "-c", "echo -n kept | tee /root/note /data/note; sync"]})
-    blocked = pool.ceph.run("ceph", "osd", "blocklist", "ls").splitlines()
+    clients = {file.read_text().strip() for file in Path("/sys/bus/rbd/devices").glob("*/client_addr")}
     pool.one.signal(signal.SIGSTOP)
     try:
         with failover.CopyObserver("c1") as observer:
@@ -341,7 +341,7 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
         pool.one.signal(signal.SIGCONT)
     failover.set_threshold(pool.two, 0)
     assert len(observer.seen) == 2 and not observer.overlaps
-    assert len(pool.ceph.run("ceph", "osd", "blocklist", "ls").splitlines()) == len(blocked) + 2
+    assert len(clients.intersection(pool.ceph.run("ceph", "osd", "blocklist", "ls").split())) == 2
     assert read(pool.two) == pool.two.request("GET", f"{C1}/files?path=/data/note")[2].decode() == "kept"
     within(60, "the old member releases the volume", lambda: not (pool.one.directory / "containers/c1").is_symlink())
     pool.two.put(f"{C1}/state", {"action": "stop", "force": True})
