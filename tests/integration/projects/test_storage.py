@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.harness.daemons import Daemon, scaled_timeout
+from tests.harness.daemons import Daemon, scaled_timeout, within
 from tests.harness.pools import temporary_pool
 from tests.harness.projects import (
     SHARED_IMAGES,
@@ -67,7 +67,7 @@ def test_orphans_are_adopted_into_their_project(server: Daemon) -> None:
             "/1.0/profiles/default?project=lost",
             "/1.0/storage-pools/default/volumes/custom/data?project=lost",
         ]
-    assert not list(pool.glob("*/lost_*"))
+    within(scaled_timeout(10), "the descriptions are deleted too", lambda: not list(pool.glob("*/lost_*")))
 
 
 @pytest.mark.extension("projects_compression")

@@ -18,7 +18,7 @@ def pool(server: Daemon, tmp_path: Path) -> Iterator[Daemon]:
     """A server with the pool `limited` on a file system with project quotas."""
     assert server.process is not None
     enter, top = ("nsenter", "--target", str(server.process.pid), "--mount"), server.directory.with_name("quotas")
-    top.mkdir()
+    top.mkdir(exist_ok=True)
     with loop_device(tmp_path) as device:
         subprocess.run(["mkfs.ext4", "-q", "-I", "256", "-O", "project,quota", device], check=True)
         if subprocess.run([*enter, "mount", "-o", "prjquota", device, top]).returncode:
