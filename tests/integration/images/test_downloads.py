@@ -49,6 +49,11 @@ def site(cluster: Cluster, directory: Path) -> Iterator[https_server.HttpsSite]:
         yield created
 
 
+def here(member: Daemon) -> str:
+    """Return the URL that creates a container on a member. After a failed launch, placement prefers another one."""
+    return f"{CONTAINERS}?target={member.name}"
+
+
 @pytest.mark.parametrize(("kind", "name"), [("squashfs", "bb"), ("root.tar.xz", "bb/3.8/amd64")])
 def test_simplestreams_image_is_downloaded(site: https_server.HttpsSite, member: Daemon, kind: str, name: str) -> None:
     streams = SimplestreamsRemote(site, f"/{kind}", kind)
@@ -196,7 +201,7 @@ def test_download_does_not_wait_for_slow_server_with_same_image(site: https_serv
     site.held = {slow.paths[1]}
     waiting = start_operation(member, IMAGES, {"source": slow.source(alias="bb")})
     within(10, "the download has begun", lambda: f"GET {slow.paths[1]}" in site.requests)
-    member.post(CONTAINERS, {"name": "quick", "source": healthy.source(alias="bb")})
+    member.post(here(member), {"name": "quick", "source": healthy.source(alias="bb")})
     assert member.get(waiting)["status"] == "Running"
     site.release()
     assert member.get(f"{waiting}/wait")["status"] == "Success"
@@ -276,7 +281,7 @@ def test_container_is_created_by_direct_protocol(site: https_server.HttpsSite, m
     site.files["/file"] = unique_image(3)
     fingerprint = hashlib.sha256(unique_image(3)).hexdigest()
     wanted = {"type": "image", "protocol": "direct", "server": f"{site.url}/file", "fingerprint": fingerprint}
-    member.post(CONTAINERS, {"name": "direct", "source": wanted})
+    member.post(here(member), {"name": "direct", "source": wanted})
     info = member.get(f"{IMAGES}/{fingerprint}")
     assert info["cached"] and not info["auto_update"] and "update_source" not in info
 
@@ -302,12 +307,12 @@ def test_failed_download_leaves_no_files(site: https_server.HttpsSite, member: D
     site.files[root] = whole[root][:-1] + b"!"
     expected = f"^Hash mismatch for {site.url}{root}: [0-9a-f]{{64}} != {hashlib.sha256(whole[root]).hexdigest()}$"
     with pytest.raises(ApiError, match=expected):
-        member.post(CONTAINERS, {"name": "broken", "source": streams.source(alias="bb")})
+        member.post(here(member), {"name": "broken", "source": streams.source(alias="bb")})
     site.files = dict(whole)
     for path in (meta, root):
         site.truncated = {path}
         with pytest.raises(ApiError, match="the connection to the server broke"):
-            member.post(CONTAINERS, {"name": "broken", "source": streams.source(alias="bb")})
+            member.post(here(member), {"name": "broken", "source": streams.source(alias="bb")})
     site.truncated = set()
     del site.files[root]
     with pytest.raises(ApiError, match=f"^Unable to fetch {site.url}{root}: 404$"):
@@ -339,7 +344,7 @@ def test_concurrent_downloads_are_shared_and_report_progress(site: https_server.
 def test_download_can_be_cancelled(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/cancelled")
     site.held = {streams.paths[1]}
-    operation = start_operation(member, CONTAINERS, {"name": "c", "source": streams.source(alias="bb")})
+    operation = start_operation(member, here(member), {"name": "c", "source": streams.source(alias="bb")})
     within(10, "the download has begun", lambda: f"GET {streams.paths[1]}" in site.requests)
     assert member.get(operation)["may_cancel"]
     member.delete(operation)
