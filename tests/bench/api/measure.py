@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import platform
+import subprocess
 import sys
 import time
 from collections import Counter
@@ -68,6 +69,7 @@ class Results:
         self.values: dict[str, Any] = {}
         self._daemon_cpu = daemon_cpu
         self._initial_load = os.getloadavg()
+        self._origin = {"date": time.strftime("%Y-%m-%d"), "commit": _commit()}
 
     def add(self, name: str, value: object) -> None:
         """Record and log a result."""
@@ -108,6 +110,7 @@ class Results:
     def save(self, path: Path, directory: Path) -> None:
         """Write the results as JSON, with a description of the machine and of the disk that holds `directory`."""
         machine = {
+            "processor": _processor(),
             "kernel": platform.release(),
             "cpus": os.cpu_count(),
             "python": platform.python_version(),
@@ -116,7 +119,18 @@ class Results:
             "load_at_end": os.getloadavg(),
             "fsync_4KiB": _measure_fsync(directory / "fsync-probe"),
         }
-        path.write_text(json.dumps({"machine": machine, "results": self.values}, indent=1) + "\n")
+        path.write_text(json.dumps({**self._origin, "machine": machine, "results": self.values}, indent=1) + "\n")
+
+
+def _commit() -> str:
+    """Return the commit that is checked out, or "unknown" outside a Git repository."""
+    command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--exclude=*"]
+    return subprocess.run(command, capture_output=True, text=True).stdout.strip() or "unknown"
+
+
+def _processor() -> str:
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), platform.machine())
 
 
 def _measure_fsync(path: Path) -> dict[str, Any]:
