@@ -204,11 +204,11 @@ class Daemon:
     ) -> tuple[int, dict[str, str], bytes]:
         """Send a request over the Unix socket and return (status, headers with lowercase names, body).
 
-        A body that is not bytes is sent as JSON.
+        A body is sent as JSON unless it is bytes or an iterator of them.
         """
         connection = UnixConnection(str(self.socket), timeout * TIMEOUT_FACTOR)
         try:
-            data = body if isinstance(body, bytes) or body is None else json.dumps(body)
+            data = body if isinstance(body, bytes | Iterator) or body is None else json.dumps(body)
             connection.request(method, path, data, headers or {})
             response = connection.getresponse()
             return response.status, {k.lower(): v for k, v in response.getheaders()}, response.read()
