@@ -1,10 +1,11 @@
-"""Build the C libraries and the web UI. All other package metadata is in setup.cfg, which cannot declare them."""
+"""Build the C code and the web UI. All other package metadata is in setup.cfg, which cannot declare them."""
 
 import shutil
 import subprocess
 from pathlib import Path
 
 from setuptools import Extension, setup
+from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 # Libraries for LD_PRELOAD, not importable modules. Their symbols are bound at load time because their functions run
@@ -17,6 +18,22 @@ PRELOADED = [
     )
     for package, name in (("lxc", "interposer"), ("sftp", "confine"))
 ]
+RELAY = Extension("lxdnode.drivers.devices.proxy._relay", sources=["src/lxdnode/drivers/devices/proxy/relay.c"])
+
+
+class BuildWithRelay(build_ext):
+    """Links the relay of proxy devices as a program. setuptools itself builds only libraries."""
+
+    def get_ext_filename(self, fullname: str) -> str:
+        is_relay = fullname.rpartition(".")[2] == "_relay"  # Some callers omit the package.
+        return fullname.replace(".", "/") if is_relay else super().get_ext_filename(fullname)
+
+    def build_extension(self, ext: Extension) -> None:
+        if ext.name != RELAY.name:
+            super().build_extension(ext)
+            return
+        objects = self.compiler.compile(ext.sources, output_dir=self.build_temp)
+        self.compiler.link_executable(objects, self.get_ext_fullpath(ext.name), extra_postargs=["-Wl,-z,relro,-z,now"])
 
 
 class BuildWithUi(build_py):
@@ -29,4 +46,4 @@ class BuildWithUi(build_py):
         super().run()
 
 
-setup(ext_modules=PRELOADED, cmdclass={"build_py": BuildWithUi})
+setup(ext_modules=[*PRELOADED, RELAY], cmdclass={"build_ext": BuildWithRelay, "build_py": BuildWithUi})

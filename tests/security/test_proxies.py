@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from lxdnode.drivers.devices.proxy import supervisor
+from lxdnode.drivers.devices.proxy.address import Address
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
-from lxdnode.drivers.devices.proxy.relay import Address
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.process import Process
 from tests.harness.attacks.guest import Guest, Outside

@@ -8,8 +8,8 @@ from typing import Literal
 from lxdnode.drivers.config import Key, boolean, integer, is_true
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part, escape_name
 from lxdnode.drivers.devices.proxy import nat
+from lxdnode.drivers.devices.proxy.address import Address
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
-from lxdnode.drivers.devices.proxy.relay import Address
 from lxdnode.drivers.devices.unix import parse_mode
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import to_host

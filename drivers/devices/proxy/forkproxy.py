@@ -1,34 +1,34 @@
-"""Helper process that forwards the connections of one proxy device, like LXD's `forkproxy`.
+"""Set up the process that forwards the connections of one proxy device, like LXD's `forkproxy`.
 
-It enters only the container's network namespace and accesses container files through a `Root`. In the container's mount
-namespace it would eventually load untrusted libraries and modules.
+It binds the listening sockets and then executes the relay (`relay.c`), which needs a small fraction of Python's memory.
+It enters only the container's network namespace, and accesses container files through a `Root`. In the container's
+mount namespace it would load untrusted libraries and modules.
 
 Run it as a module, with the PID and start time of the container's init as arguments and a `Forward` as JSON on stdin.
-It replies with one JSON line and runs until the container stops or the device is removed.
+It replies with one JSON line. The relay runs until the container stops or the device is removed.
 """
 
 import ctypes
 import os
 import resource
-import signal
 import socket
 import stat
 import sys
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import NoReturn
 
 import msgspec
-import trio
 
-from lxdnode.drivers.devices.proxy.relay import Address, Relay
+from lxdnode.drivers.devices.proxy.address import Address
 from lxdnode.drivers.devices.source_path import HostRoot
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import capabilities
 from lxdnode.drivers.linux.files import Root
-from lxdnode.drivers.linux.idmap import of_container
+from lxdnode.drivers.linux.idmap import IdMap, of_container
 from lxdnode.drivers.linux.process import start_time
 
+RELAY = Path(__file__).with_name("_relay")
+"""The program that `pip install` builds from `relay.c`."""
 _CLONE_NEWNET = 0x40000000
 _BACKLOG = 128
 _WILDCARDS = ("", "0.0.0.0", "::")
@@ -38,7 +38,6 @@ _MAX_CONNECTIONS, _RESERVED_FDS = 16384, 64
 _KEEPALIVE_INTERVAL = 15
 """TCP keepalive idle time and probe interval in seconds."""
 _NOBODY = (65534, 65534)
-_PR_SET_NO_NEW_PRIVS = 38
 _DAC_OVERRIDE = 1 << 1
 _libc = ctypes.CDLL(None, use_errno=True)
 _STORED_NAMES = {"listens_in_container": "is_inside", "proxy_protocol": "says_who"}
@@ -49,7 +48,8 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part", rename=_STORED_NAME
     """Configuration of a proxy process.
 
     Attributes:
-        listen: Listen addresses. Each is forwarded to the `connect` address at the same index.
+        listen: Listen addresses. Each is forwarded to the `connect` address at the same index. The
+            addresses of each list differ only in their ports.
         listens_in_container: Whether the proxy listens in the container and connects on the host.
         owner: Host UID and GID of the socket file, or None for root.
         mode: Permissions of the socket file.
@@ -100,17 +100,16 @@ def main() -> None:
         raise
 
 
-def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
-    """Run the proxy: bind the listen addresses, drop privileges and forward connections.
-
-    Ends when the container's init exits, or the helper process that removes the Unix socket files does.
-    """
-    pidfds = [os.pidfd_open(init)]
-    inside = Root(f"/proc/{init}/root", of_container(init))
+def _serve(forward: Forward, init: int, started: int, writing: int) -> NoReturn:
+    """Bind the listen addresses and execute the relay, which writes "ready" or an error to the pipe `writing`."""
+    pidfd, idmap = os.pidfd_open(init), of_container(init)
+    inside = Root(f"/proc/{init}/root", idmap)
     sides = [(_open_netns("self"), HostRoot(forward.pools)), (_open_netns(str(init)), inside)]
     # The PID was reused, so the descriptors may belong to another process, even on the host.
     if start_time(init) != started:
         raise DriverError("the container has stopped")
+    if not os.access(RELAY, os.X_OK):
+        raise DriverError(f"{RELAY} is not built. Install lxd-node with pip")
     if forward.listens_in_container:
         sides.reverse()
     _enter(sides[0][0])
@@ -123,12 +122,63 @@ def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
         except OSError as error:
             raise DriverError(f"cannot listen on {address.text}: {error.strerror or error}") from error
     _enter(sides[1][0])
-    if files:
-        pidfds.append(_fork_socket_cleanup(files, writing))
-    _drop_privileges(forward)
-    relay = Relay(sides[1][1], descriptors // 2, forward.proxy_protocol)
-    _detach(writing)
-    trio.run(_run, relay, forward, listening, pidfds)
+    options = [
+        f"--status={_inherited(writing)}",
+        f"--until={_inherited(pidfd)}",
+        f"--listen={forward.listen[0].protocol}",
+        f"--sessions={descriptors // 2}",
+        _user_option(forward),
+        *_target_options(forward, inside, idmap),
+    ]
+    for directory, name in files:  # The relay forks. This process removes the file, and the child must not outlive it.
+        options += [f"--socket-directory={_inherited(directory)}", f"--socket-name={name}"]
+        options.append(f"--until={_inherited(os.pidfd_open(os.getpid()))}")
+    _execute_relay(options, listening, forward.connect)
+
+
+def _user_option(forward: Forward) -> str:
+    """Return the option with the UID, GID and capabilities that the relay keeps. The default user is `nobody`.
+
+    By default, connections to Unix sockets are made as root, as in LXD, because the server may check peer credentials.
+    Only CAP_DAC_OVERRIDE is kept, to reach other users' socket files.
+    """
+    target = forward.connect[0]
+    uid, gid = forward.drop or ((0, 0) if target.protocol == "unix" else _NOBODY)
+    return f"--user={uid}:{gid}:{_DAC_OVERRIDE if forward.drop is None and target.is_file else 0}"
+
+
+def _target_options(forward: Forward, inside: Root, idmap: IdMap) -> list[str]:
+    """Return the options that tell the relay how to connect.
+
+    A socket file in the container is looked up below `--root`, and must belong to one of the `--owners`, if there are
+    any. For a file on the host, no symlink is followed inside the `--pools`.
+    """
+    target = forward.connect[0]
+    options = [f"--connect={target.protocol}", f"--target={target.host}"]
+    if forward.proxy_protocol:
+        options.append("--proxy-protocol")
+    if target.is_file and not forward.listens_in_container:
+        with inside.open_path("/") as root:
+            options.append(f"--root={_inherited(os.dup(root))}")
+        options += [f"--owners={entry.Hostid}:{entry.Maprange}" for entry in idmap if entry.Isuid]
+    elif target.is_file and forward.pools:
+        options.append(f"--pools={forward.pools}")
+    return options
+
+
+def _execute_relay(options: list[str], listening: list[socket.socket], targets: list[Address]) -> NoReturn:
+    """Replace this process with the relay. The ports go to its stdin, because there may be thousands."""
+    with open(os.memfd_create("listeners"), "w") as table:
+        for listener, target in zip(listening, targets, strict=True):
+            print(_inherited(listener.fileno()), target.port, file=table)
+        table.seek(0)
+        os.dup2(table.fileno(), 0)
+    os.execve(RELAY, [str(RELAY), *options], {})
+
+
+def _inherited(descriptor: int) -> int:
+    os.set_inheritable(descriptor, True)
+    return descriptor
 
 
 def _open_netns(process: str) -> int:
@@ -136,18 +186,14 @@ def _open_netns(process: str) -> int:
 
 
 def _enter(namespace: int) -> None:
-    _check(_libc.setns(namespace, _CLONE_NEWNET))
-
-
-def _check(result: int) -> None:
-    if result:
+    if _libc.setns(namespace, _CLONE_NEWNET):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
 
 
 def _raise_limit(listening: int) -> int:
     """Raise RLIMIT_NOFILE as far as needed and allowed, and return the number of descriptors left for connections."""
-    others = _RESERVED_FDS + 2 * listening  # Each listener may hold one accepted connection that waits for a slot.
+    others = _RESERVED_FDS + listening
     wanted, hard = others + 2 * _MAX_CONNECTIONS, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, max(wanted, hard)))
@@ -201,66 +247,6 @@ def _bind_file(listener: socket.socket, path: str, forward: Forward, tree: Root)
     finally:
         os.umask(umask)
     return directory, socket_path.name
-
-
-def _fork_socket_cleanup(files: list[tuple[int, str]], writing: int) -> int:
-    """Fork, and let the privileged parent remove the socket files after the child exits.
-
-    Returns only in the child, with a pidfd of the parent.
-    """
-    waiting = os.pidfd_open(os.getpid())
-    child = os.fork()
-    if not child:
-        return waiting
-    signal.signal(signal.SIGTERM, lambda *_: os.kill(child, signal.SIGTERM))
-    _detach(writing, b"")
-    os.waitpid(child, 0)
-    for directory, name in files:
-        with suppress(OSError):  # The container already removed it.
-            os.unlink(name, dir_fd=directory)
-    os._exit(0)
-
-
-def _drop_privileges(forward: Forward) -> None:
-    """Drop privileges to the configured user, or to `nobody`.
-
-    By default, connections to Unix sockets are made as root, as in LXD, because the server may check peer credentials.
-    Only CAP_DAC_OVERRIDE is kept, to reach other users' socket files.
-    """
-    targets = [address for address in forward.connect if address.protocol == "unix"]
-    uid, gid = forward.drop or ((0, 0) if targets else _NOBODY)
-    kept = _DAC_OVERRIDE if forward.drop is None and any(address.is_file for address in targets) else 0
-    os.setgroups([])
-    os.setresgid(gid, gid, gid)
-    os.setresuid(uid, uid, uid)
-    capabilities.drop_all_except(kept)
-    _check(_libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
-
-
-def _detach(writing: int, status: bytes = b"ready") -> None:
-    """Redirect the standard streams to /dev/null, send `status` to the waiting parent and close the pipe."""
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for standard in (0, 1, 2):
-        os.dup2(nothing, standard)
-    if status:
-        os.write(writing, status)
-    os.close(writing)
-
-
-async def _run(relay: Relay, forward: Forward, listening: list[socket.socket], pidfds: list[int]) -> None:
-    async with trio.open_nursery() as nursery:
-        for listener, source, target in zip(listening, forward.listen, forward.connect, strict=True):
-            nursery.start_soon(relay.serve, listener, source, target)
-        for pidfd in pidfds:
-            nursery.start_soon(_cancel_after, trio.lowlevel.wait_readable, pidfd, nursery.cancel_scope)
-        with trio.open_signal_receiver(signal.SIGTERM) as signals:
-            await anext(signals)
-            nursery.cancel_scope.cancel()
-
-
-async def _cancel_after(wait: Callable[[int], Awaitable[None]], pidfd: int, scope: trio.CancelScope) -> None:
-    await wait(pidfd)
-    scope.cancel()
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from lxdnode.drivers.devices import nftables
 from lxdnode.drivers.devices.device import DeviceContext
 from lxdnode.drivers.devices.proxy import conntrack
-from lxdnode.drivers.devices.proxy.relay import Address
+from lxdnode.drivers.devices.proxy.address import Address
 
 _CHAINS = """\
   chain arriving {{

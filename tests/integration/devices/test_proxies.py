@@ -172,7 +172,7 @@ def test_udp_proxy_survives_unreachable_target(box: Box) -> None:
 
 CROWD = """
 import socket, sys
-clients = [socket.create_connection(("127.0.0.1", 8080)) for _ in range(800)]
+clients = [socket.create_connection(("127.0.0.1", 8080)) for _ in range(100)]
 print("all", flush=True)
 sys.stdin.read()
 """
@@ -181,7 +181,7 @@ sys.stdin.read()
 def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
     box.plug("tcp:127.0.0.1:8080", "tcp:127.0.0.1:80")
     (note,) = (box.directory / "devices" / box.name).glob("proxy.*")
-    limit = ["prlimit", "--nofile=1024:1024", "--pid", note.read_text().split()[0]]
+    limit = ["prlimit", "--nofile=128:128", "--pid", note.read_text().split()[0]]
     # Simulate a host with a low descriptor limit.
     subprocess.run(limit, check=True, user=65534, group=65534, extra_groups=[])
     with serve(box.inside, "tcp:127.0.0.1:80"):
@@ -190,7 +190,7 @@ def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
             assert clients.stdout is not None
             assert clients.stdout.readline() == b"all\n"
             within(
-                10, "the proxy is out of descriptors", lambda: len(list(Path("/proc", limit[-1], "fd").iterdir())) > 900
+                10, "the proxy is out of descriptors", lambda: len(list(Path("/proc", limit[-1], "fd").iterdir())) > 120
             )
             clients.communicate(b"")
         assert talk(box.outside, "tcp:127.0.0.1:8080", "after") == "tcp:127.0.0.1:80 after"

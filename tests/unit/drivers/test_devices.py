@@ -11,8 +11,8 @@ from lxdnode.drivers.device_parts import Access, Mount, Nic
 from lxdnode.drivers.devices.device import DeviceContext, DeviceType
 from lxdnode.drivers.devices.infiniband import expand_hwaddr
 from lxdnode.drivers.devices.proxy import device as proxy_device
+from lxdnode.drivers.devices.proxy.address import Address
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
-from lxdnode.drivers.devices.proxy.relay import Address
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux import limits
 from lxdnode.drivers.linux.cgroup import Layout, Setting
