@@ -10,7 +10,7 @@ from typing import Any
 from quart.wrappers import Response
 
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import raw
+from lxdnode.api.responses import FileBody, raw
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.node.images import http_bodies
 from lxdnode.node.images.files import ImageFiles, IncomingImage
@@ -32,7 +32,7 @@ async def send_file(path: Path, headers: dict[str, str], range_header: str = "")
     """Return a response with a file, or with the single byte range requested by `range_header`."""
     file, size = await http_bodies.open_with_size(path)
     byte_range = parse_range(range_header, size)
-    return byte_range.to_response(http_bodies.blocks(file, byte_range.first, byte_range.length), headers)
+    return byte_range.to_response(FileBody(file, byte_range.first, byte_range.length), headers)
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class ByteRange:
     status: int
     size: int
 
-    def to_response(self, body: bytes | AsyncIterator[bytes], headers: dict[str, Any]) -> Response:
+    def to_response(self, body: bytes | AsyncIterator[bytes] | FileBody, headers: dict[str, Any]) -> Response:
         """Build the HTTP response for this byte range, with the given body."""
         ranges = {206: f"bytes {self.first}-{self.first + self.length - 1}/{self.size}", 416: f"bytes */{self.size}"}
         named = {"Content-Range": ranges[self.status]} if self.status in ranges else {}

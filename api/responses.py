@@ -1,17 +1,18 @@
 """Build API responses in LXD's format, compute ETags, and map exceptions to HTTP status codes."""
 
 import hashlib
-from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 import msgspec
 import structlog
 import trio
 from quart.wrappers import Response
-from quart.wrappers.response import DataBody
+from quart.wrappers.response import DataBody, ResponseBody
 from quart_trio.wrappers import TrioResponse
 
 from lxdnode.node import errors
+from lxdnode.node.images.http_bodies import blocks
 
 logger = structlog.get_logger(__name__)
 
@@ -88,8 +89,30 @@ def operation(op: Rendered) -> Response:
     return response
 
 
+class FileBody(ResponseBody):
+    """Response body that is a byte range of a file from `trio.open_file`. The file is closed after the response.
+
+    The server sends it with sendfile(2) where it can, and otherwise iterates over it.
+    """
+
+    def __init__(self, file: Any, start: int, length: int) -> None:
+        self.file, self.start, self.length = file, start, length
+        self._blocks = blocks(file, start, length)
+
+    def __len__(self) -> int:
+        """Return the length in bytes, which h11 needs in place of the data."""
+        return self.length
+
+    async def __aenter__(self) -> AsyncIterator[bytes]:
+        return self._blocks
+
+    async def __aexit__(self, *_: object) -> None:
+        async with self.file:
+            await self._blocks.aclose()
+
+
 def raw(
-    body: bytes | AsyncIterable[bytes],
+    body: bytes | AsyncIterable[bytes] | FileBody,
     headers: Mapping[str, str] | None = None,
     length: int | None = None,
     content_type: str = "application/octet-stream",

@@ -31,6 +31,7 @@ from quart.wrappers.response import DataBody
 from quart_trio.asgi import TrioASGIHTTPConnection, TrioASGIWebsocketConnection  # noqa: TID251
 
 from lxdnode.api.request import SCOPE_KEY, Body, body_length, headers_of
+from lxdnode.api.responses import FileBody
 from lxdnode.api.server.websockets import ABNORMAL_CLOSURE, MessageSplitter
 from lxdnode.node.auth.identity import Peer
 
@@ -70,11 +71,16 @@ class HTTPConnection(TrioASGIHTTPConnection):
         return await self.app.handle_request(request)
 
     async def _send_response(self, send: Any, response: Any) -> None:
-        """Send a response, using a single body message if the body is already in memory."""
-        if isinstance(response.response, DataBody):
-            headers = encode_headers(response.headers)
-            await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
-            await send({"type": "http.response.body", "body": response.response.data})
+        """Send a response, in one step if the body is in memory or the server can send it from a file."""
+        body, scope = response.response, cast(dict[str, Any], self.scope)
+        start = {"type": "http.response.start", "status": response.status_code}
+        if isinstance(body, DataBody):
+            await send(start | {"headers": encode_headers(response.headers)})
+            await send({"type": "http.response.body", "body": body.data})
+        elif isinstance(body, FileBody) and "lxdnode.send_file" in scope:
+            async with body:
+                await send(start | {"headers": encode_headers(response.headers)})
+                await scope["lxdnode.send_file"](body)
         else:
             await super()._send_response(send, response)
 

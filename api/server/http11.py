@@ -24,6 +24,7 @@ from lxdnode.api.forward import splice, tunnel, websocket_owner
 from lxdnode.api.request import BAD_PERCENT_ESCAPE, body_length, headers_of
 from lxdnode.api.server.adapter import is_handshake, serve_websocket
 from lxdnode.api.server.listener import DRAIN_SECONDS, Connection
+from lxdnode.api.server.sendfile import sendfile
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Invalid, first_exception
 from lxdnode.node.http import h11_limits
@@ -127,6 +128,8 @@ class Protocol:
         if headers.get("upgrade") == "sftp" and scope["method"] == "GET" and body_length(headers) == 0:
             scope["lxdnode.upgrade"] = self._upgrade
         self._bodiless = scope["method"] == "HEAD"
+        if self._client.peer.kind == "unix" and not self._bodiless:
+            scope["lxdnode.send_file"] = self._send_file
         await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
         if self._client.is_untrusted and "transfer-encoding" in headers:
             await self._recycle(0)  # Do not drain: chunks and trailers are expensive and would bypass the rate limit.
@@ -262,6 +265,14 @@ class Protocol:
             data += self._encode(h11.EndOfMessage())
         if data:
             await self._client.write(data)
+
+    async def _send_file(self, body: responses.FileBody) -> None:
+        """Finish a response with a file as its body. The Content-Length must have been set."""
+        head, self._pending_head = self._pending_head, b""
+        self._h11.send_with_data_passthrough(h11.Data(data=cast(bytes, body)))
+        await self._client.write(head)
+        await sendfile(cast(trio.SocketStream, self._client.stream), body.file.fileno(), body.start, body.length)
+        self._encode(h11.EndOfMessage())
 
     async def _send_buffered(self, response: Response) -> None:
         """Send an in-memory response in a single write."""

@@ -2,7 +2,7 @@
 
 import os
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -53,7 +53,7 @@ async def open_with_size(path: Path) -> tuple[Any, int]:
     return file, os.fstat(file.fileno()).st_size
 
 
-async def blocks(file: Any, start: int, length: int) -> AsyncIterator[bytes]:
+async def blocks(file: Any, start: int, length: int) -> AsyncGenerator[bytes, None]:
     """Yield a byte range of an open file in blocks, and then close the file."""
     async with file:
         await file.seek(start)
