@@ -5,7 +5,9 @@ written only inside the container's root.
 """
 
 import os
+import tarfile
 import time
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -30,6 +32,9 @@ logger = structlog.get_logger(__name__)
 NAME, TEMPLATES = "metadata.yaml", "templates"
 MAX_FILE_SIZE = 1 << 20
 """Maximum size in bytes of a metadata or template file, which is read into memory."""
+_HEAD_SIZE = 64 << 10
+"""Bytes at the start of an image that are read and decompressed outside the sandbox."""
+_GZIP_WINDOW = 16 + zlib.MAX_WBITS
 _MAX_DEPTH = 100
 """Maximum YAML nesting depth. Older libyaml has no limit and crashes with a stack overflow."""
 MAX_YAML_NODES = 100_000
@@ -64,6 +69,35 @@ async def read(archive: Path) -> Metadata:
         DriverError: The file is missing, too large or invalid.
     """
     kind = detect(archive)
+    text = await trio.to_thread.run_sync(_read_first_member, archive, kind)
+    return await trio.to_thread.run_sync(parse, await _search(archive, kind) if text is None else text)
+
+
+def _read_first_member(archive: Path, kind: Format) -> bytes | None:
+    """Return `metadata.yaml` if it is a small regular file at the start of a plain or gzip tarball, as is usual.
+
+    That saves starting four programs. Only one header is parsed, and anything unusual or damaged is left to tar.
+    """
+    if kind.extension not in (".tar", ".tar.gz"):
+        return None
+    with archive.open("rb") as file:
+        head = file.read(_HEAD_SIZE)
+    try:
+        if kind.extension == ".tar.gz":
+            stream = zlib.decompressobj(_GZIP_WINDOW)
+            head = stream.decompress(head, _HEAD_SIZE)
+            if stream.unused_data or not (stream.eof or len(head) == _HEAD_SIZE):
+                return None
+        member = tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "ascii", "replace")
+    except (zlib.error, tarfile.HeaderError):
+        return None
+    content = head[tarfile.BLOCKSIZE :]
+    is_complete = 0 <= member.size <= len(content) - tarfile.BLOCKSIZE
+    return content[: member.size] if member.name == NAME and member.type == tarfile.REGTYPE and is_complete else None
+
+
+async def _search(archive: Path, kind: Format) -> bytes:
+    """Return `metadata.yaml` from anywhere in an archive of any format."""
     out = os.memfd_create(NAME)
     try:
         try:
@@ -72,12 +106,11 @@ async def read(archive: Path) -> Metadata:
             if "Not found in archive" not in str(error):
                 raise
             await _extract(archive, kind, f"./{NAME}", out)  # The name that `tar -C DIR -cf IMAGE .` produces.
-        text = os.pread(out, MAX_FILE_SIZE, 0)
+        return os.pread(out, MAX_FILE_SIZE, 0)
     except DriverError as error:
         raise DriverError(f"Could not extract image metadata.yaml from tar: {error}") from None
     finally:
         os.close(out)
-    return await trio.to_thread.run_sync(parse, text)
 
 
 async def _extract(archive: Path, kind: Format, name: str, out: int) -> None:

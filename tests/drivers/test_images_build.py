@@ -1,5 +1,6 @@
 """The project's busybox image is reproducible and can be read by the regular image code."""
 
+import gzip
 import hashlib
 import io
 import tarfile
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.unpack import detect, unpack
@@ -108,6 +110,23 @@ async def test_invalid_image_is_rejected_with_lxd_messages(tmp_path: Path) -> No
     image.write_bytes(busybox.archive([busybox.Entry("metadata.yaml", 0o644, b"x")]))
     with pytest.raises(DriverError, match=f"Image is missing a rootfs: {image}"):
         await unpack(image, target)
+
+
+@pytest.mark.parametrize("compress", [False, True])
+async def test_leading_metadata_is_read_without_a_command(
+    parts: busybox.Parts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compress: bool
+) -> None:
+    monkeypatch.delattr(sandbox, "run")
+    (tmp_path / "image").write_bytes(busybox.unified(parts, compress=compress))
+    assert (await metadata.read(tmp_path / "image")).properties["os"] == "Busybox"
+
+
+async def test_damaged_metadata_tarball_is_rejected(parts: busybox.Parts, tmp_path: Path) -> None:
+    plain = busybox.archive(parts.metadata)
+    for damaged in (plain[:600], gzip.compress(plain)[:100], gzip.compress(plain)[:-8] + bytes(8)):
+        (tmp_path / "image").write_bytes(damaged)
+        with pytest.raises(DriverError, match=r"Could not extract image metadata.yaml from tar"):
+            await metadata.read(tmp_path / "image")
 
 
 async def test_oversized_metadata_is_rejected(tmp_path: Path) -> None:

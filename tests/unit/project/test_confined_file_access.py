@@ -35,6 +35,7 @@ ALLOWED_CALLS = {
     "api/permissions.py: shutil.disk_usage": "free space of the state directory",
     "api/routes/instance_exec.py: path.read_bytes": _OWN,
     "api/routes/instance_files.py: open": "a descriptor of Root's",
+    "drivers/images/metadata.py: archive.open": _TARBALL,
     "drivers/images/unpack.py: path.open": _TARBALL,
     "drivers/images/pack.py: (scratch / kind).write_text": _OWN,
     "drivers/images/pack.py: (texts / NAME).write_bytes": _OWN,
