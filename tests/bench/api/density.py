@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import psutil
@@ -28,15 +29,33 @@ BRIDGE = {"name": "br0", "type": "bridge", "config": {"ipv4.address": "10.77.0.1
 NIC = {"type": "nic", "nictype": "bridged", "parent": "br0", "name": "eth0"}
 
 
-def _host_usage() -> tuple[float, float]:
-    """Return the PSS in MiB and the CPU seconds of the daemon and its helpers, excluding container processes."""
-    namespace, pss, cpu = Path("/proc/self/ns/pid").readlink(), 0, 0.0
-    for process in psutil.process_iter():
+def _per_host_process(read: Callable[[int], float]) -> dict[int, float]:
+    """Return a figure for the daemon and each of its helpers, by PID. Container processes are left out."""
+    namespace, figures = Path("/proc/self/ns/pid").readlink(), {}
+    for pid in psutil.pids():
         with contextlib.suppress(OSError, psutil.Error):
-            if process.pid != os.getpid() and Path(f"/proc/{process.pid}/ns/pid").readlink() == namespace:
-                pss += process.memory_full_info().pss
-                cpu += sum(process.cpu_times()[:2])
-    return pss / 2**20, cpu
+            if pid != os.getpid() and Path(f"/proc/{pid}/ns/pid").readlink() == namespace:
+                figures[pid] = read(pid)
+    return figures
+
+
+def _host_mib() -> float:
+    """Return the proportional set size of the daemon and its helpers."""
+    return sum(_per_host_process(lambda pid: psutil.Process(pid).memory_full_info().pss).values()) / 2**20
+
+
+def _cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process with all its threads in nanosecond resolution, plus that of reaped children."""
+    clock = ~pid << 3 | 2  # What clock_getcpuclockid(3) returns.
+    return time.clock_gettime(clock) + sum(psutil.Process(pid).cpu_times()[2:4])
+
+
+async def _idle_cpu_percent(seconds: float) -> float:
+    """Return the share of one core that the daemon and its helpers use while nothing is requested."""
+    before, started = _per_host_process(_cpu_seconds), time.perf_counter()
+    await asyncio.sleep(seconds)
+    elapsed, after = time.perf_counter() - started, _per_host_process(_cpu_seconds)
+    return 100 * sum(used - before.get(pid, 0) for pid, used in after.items()) / elapsed
 
 
 async def run(options: argparse.Namespace) -> None:
@@ -49,7 +68,7 @@ async def run(options: argparse.Namespace) -> None:
     image = unified(assemble(find_busybox()))
     fingerprint = image_fingerprint(image)
     await import_image(client, image)
-    empty, _ = _host_usage()
+    empty = _host_mib()
 
     async def launch(number: int) -> None:
         await create_container(client, f"c{number}", fingerprint)
@@ -66,9 +85,8 @@ async def run(options: argparse.Namespace) -> None:
         await launch(number)
     await results.measure("launch_last", lambda i: launch(count - sample + i), sample, timeout=600)
     await asyncio.sleep(5)
-    full, cpu = _host_usage()
-    await asyncio.sleep(10)
-    results.add("idle_cpu_percent", round((_host_usage()[1] - cpu) * 10, 1))
+    full = _host_mib()
+    results.add("idle_cpu_percent", round(await _idle_cpu_percent(options.idle), 2))
     results.add("empty_MiB", round(empty))
     results.add("MiB_per_container", round((full - empty) / count, 2))
     await results.measure("list_with_state", lambda _: client.call("GET", "/1.0/instances?recursion=2"), 3)
@@ -76,11 +94,11 @@ async def run(options: argparse.Namespace) -> None:
     results.add("listed_without_network", sum(not (row["state"] or {}).get("network") for row in listed))
     timed("profile_change_s", "lxc profile set default limits.memory 200MB")
 
-    before, _ = _host_usage()
+    before = _host_mib()
     for number in range(sample):
         addresses = f"listen=tcp:127.0.0.1:{7000 + number}", "connect=tcp:127.0.0.1:5201"
         server.run("lxc", "config", "device", "add", f"c{number}", "iperf", "proxy", *addresses)
-    results.add("MiB_per_proxy", round((_host_usage()[0] - before) / sample, 1))
+    results.add("MiB_per_proxy", round((_host_mib() - before) / sample, 1))
     pid = (await client.call("GET", "/1.0/instances/c0/state"))["pid"]
     server.run("nsenter", "-n", "-t", str(pid), "sh", "-c", "iperf3 -s -1 -D; sleep 1")
     report = json.loads(server.run(*"iperf3 -c 127.0.0.1 -p 7000 -t 3 -J".split()))
@@ -102,6 +120,7 @@ def main() -> None:
     parser.add_argument("dir", type=Path, help="empty working directory")
     parser.add_argument("out", type=Path, help="JSON file for the results")
     parser.add_argument("--containers", type=int, default=300, help="number of containers (at least 2)")
+    parser.add_argument("--idle", type=float, default=60, help="seconds over which idle CPU is measured")
     asyncio.run(run(parser.parse_args()))
 
 
