@@ -273,6 +273,15 @@ class RaftNode:
     def is_leader(self) -> bool:
         return self._driver.core.is_leader
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether the cluster has another member, voting or not."""
+        return self._driver.has_peers
+
+    async def wait_for_peers(self) -> None:
+        """Wait until the cluster has another member, so that a standalone server runs no timers for watching them."""
+        await self.wait_until(lambda: self.has_peers)
+
     async def wait_until_leader(self) -> None:
         """Wait until this member is the leader and has committed an entry in its term.
 

@@ -42,6 +42,7 @@ async def watch_presence(node: Node, raft: RaftNode) -> None:
     """
     known: set[int] = set()
     while True:
+        await raft.wait_for_peers()
         await raft.wait_until_leader()
         await trio.sleep(POLL_INTERVAL)
         threshold, ages = node.settings.number("cluster.offline_threshold"), raft.liveness()
@@ -70,6 +71,7 @@ async def watch_clocks(raft: RaftNode) -> None:
     """On the leader, log a warning each time a member's clock skew exceeds the limit, until cancelled."""
     known: set[int] = set()
     while True:
+        await raft.wait_for_peers()
         await raft.wait_until_leader()
         await trio.sleep(POLL_INTERVAL)
         skewed = skewed_clocks(raft.skews())

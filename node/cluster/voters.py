@@ -1,5 +1,6 @@
 """On the leader, maintain the configured number of reachable Raft voters, one membership change at a time."""
 
+import math
 from functools import partial
 
 import msgspec
@@ -46,7 +47,8 @@ async def run(node: Node, removals: MemberRemovals, raft: RaftNode) -> None:
             if not raft.is_leader:
                 await raft.wait_until_leader()
                 needed_at = trio.current_time()
-            with trio.move_on_after(POLL_INTERVAL):
+            is_standalone = not raft.has_peers and len(node.store.view().raw_records(MEMBERS.name, "")) < 2
+            with trio.move_on_after(math.inf if is_standalone else POLL_INTERVAL):
                 await anext(changes)
             try:
                 await _step(node, raft)

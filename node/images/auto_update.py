@@ -13,15 +13,16 @@ from lxdnode.node.images import db
 from lxdnode.node.images.downloads import DownloadOptions, Downloads, ProgressCallback
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import USES, ImageUse, image_group
-from lxdnode.node.projects.records import project_names
+from lxdnode.node.projects.records import PROJECTS, project_names
+from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
-_POLL_INTERVAL = 1.0
-"""Seconds between checks whether an update or expiry run is due."""
+_MIN_CHECK_INTERVAL, _MAX_CHECK_INTERVAL = 1.0, 60.0
+"""Seconds between checks whether an update or expiry run is due: after a configuration change, and without one."""
 _HOUR = 3600.0
 _DAY = 24 * _HOUR
 _UPDATES, _EXPIRY = "images.auto_update_interval", "images.remote_cache_expiry"
@@ -100,10 +101,10 @@ class ImageUpdater:
         """
         updated: dict[str, float] = {}
         expiry_runs: dict[str, tuple[float, int]] = {}
-        async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery, raft.watch(SETTINGS.name, PROJECTS.name) as changes:
             while True:
                 await raft.wait_until_leader()
-                await trio.sleep(_POLL_INTERVAL)
+                await trio.sleep(_MIN_CHECK_INTERVAL)
                 for project in project_names(self._node.store.view()):
                     interval, days = (int(self._node.settings.in_project(project, key)) for key in (_UPDATES, _EXPIRY))
                     now = trio.current_time()
@@ -114,6 +115,8 @@ class ImageUpdater:
                     if now >= last_expiry + _DAY or days != last_days:
                         expiry_runs[project] = now, days
                         await self._expire(project, days)
+                with trio.move_on_after(_MAX_CHECK_INTERVAL):
+                    await anext(changes)
 
     def _update_all(self, project: str, nursery: trio.Nursery) -> None:
         """Start updating all images of a project that have auto-update enabled.

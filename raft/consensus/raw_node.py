@@ -32,6 +32,7 @@ LAG_THRESHOLD = 0.2  # If a step runs this many seconds late, peer timeouts are 
 GRACE = 1.0  # Seconds to wait for peer connections (e.g. at startup) before reporting loss of quorum.
 IDLE_COMMIT = 1.0  # Seconds before a new commit index is written to disk on its own.
 DISK_RETRY = 1.0
+STANDALONE_STEP = 1.0  # Seconds between the steps of an idle leader that has nobody to send heartbeats to.
 MAX_UNCOMMITTED = 256, SEGMENT_LIMIT // 2  # Maximum uncommitted entries, and bytes, in a leader's log.
 
 RAFT_MESSAGES = ("append_entries", "next_node_idx", "request_vote", "response_vote", "stale")
@@ -173,8 +174,15 @@ class RawNode:
             self.core.extend_timeouts(lag)
             self.guard.heard_at += lag
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether the cluster has another member, voting or not."""
+        return len(self.journal.members.all) > 1
+
     def _next_step(self, now: float) -> float:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
+        if self.core.is_leader and not self.has_peers:
+            due = min(now + STANDALONE_STEP, self._retry_sync_at)
         if self.proposals.answered and self.connected:  # The commit index has not been sent yet.
             due = now
         if (

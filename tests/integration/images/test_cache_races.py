@@ -19,7 +19,7 @@ import os, trio
 from lxdnode.node import cli
 from lxdnode.node.images import auto_update
 from lxdnode.node.store.store import Store
-transact, auto_update._DAY = Store.transact, 0.001
+transact, auto_update._DAY, auto_update._MAX_CHECK_INTERVAL = Store.transact, 0.001, 0
 async def late(self, rule, *, request, **more):
     flag = os.environ["LXD_DIR"] + "." + request.partition(" image ")[0]
     if not os.path.exists(flag):
