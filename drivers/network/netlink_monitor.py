@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 import trio
 
 _LINKS, _ADDRESSES = 0x1, 0x10 | 0x100
+_RTM_NEWLINK = 16
 _NETFILTER, _TABLES = 12, 0x40
 _SUBSYSTEM = 10
 """nftables subsystem ID, in the high byte of the message type."""
@@ -21,8 +22,18 @@ _BYTES = 65_536
 
 async def watch_links() -> AsyncIterator[None]:
     """Yield whenever an interface or IP address is added, removed or changed."""
-    async for _ in _subscribe(socket.NETLINK_ROUTE, _LINKS | _ADDRESSES):
-        yield
+    async for data in _subscribe(socket.NETLINK_ROUTE, _LINKS | _ADDRESSES):
+        if not _is_port_status(data):
+            yield
+
+
+def _is_port_status(data: bytes) -> bool:
+    """Return whether a notification is only a bridge's report on one of its ports.
+
+    Each port causes one when its forward delay ends, 15 seconds after its container has started. Joining or leaving a
+    bridge also causes an ordinary notification.
+    """
+    return len(data) > 16 and struct.unpack_from("=IH10xB", data) == (len(data), _RTM_NEWLINK, socket.AF_BRIDGE)
 
 
 async def watch_rules() -> AsyncIterator[None]:

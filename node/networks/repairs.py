@@ -79,6 +79,10 @@ class NetworkRepairer:
         self._rules_changed = True
         self._wakeup.set()
 
+    def request_port_check(self) -> None:
+        """Request a check of the bridges' ports. A check during a container's start does not know its ports yet."""
+        self._wakeup.set()
+
     async def run(self, containers: RunningContainers, _raft: RaftNode) -> None:
         """Detect and repair external changes to networks, until cancelled."""
         async with trio.open_nursery() as nursery:

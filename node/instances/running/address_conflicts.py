@@ -5,6 +5,7 @@ Stopped containers may share an address, as a copy does with its original. The o
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
+from weakref import WeakKeyDictionary
 
 import msgspec
 import structlog
@@ -15,6 +16,7 @@ from lxdnode.drivers.network import fan, keys
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import ip_allocations, validation
 from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, Expanded, expand
+from lxdnode.node.instances.running.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.networks import db as network_db
@@ -44,6 +46,8 @@ class AddressGuard:
         self._live = live
         self._reserved: list[tuple[str, Addresses]] = []
         """(container ID, addresses) for each start or device change in progress."""
+        self._attached = WeakKeyDictionary[ContainerHandle, tuple[dict[str, AttachedDevice], Addresses]]()
+        """The addresses of each running container, with the attached devices that they were derived from."""
 
     def held(self) -> dict[tuple[str, str], str]:
         """Return the ID of the container that holds each (bridge, address) on this member."""
@@ -51,7 +55,14 @@ class AddressGuard:
 
     def _holders(self) -> list[tuple[str, Addresses]]:
         # Use the attached NICs, not the configured ones: a profile can give a container an address that it never gets.
-        return [*((id, _addresses(_attached_nics(live))) for id, live in self._live.items()), *self._reserved]
+        return [*((id, self._attached_addresses(live)) for id, live in self._live.items()), *self._reserved]
+
+    def _attached_addresses(self, live: ContainerHandle) -> Addresses:
+        """Return a running container's addresses. They are remembered, because each start checks all containers."""
+        known = self._attached.get(live)
+        if known is None or known[0] != live.attached_devices:
+            known = self._attached[live] = dict(live.attached_devices), _addresses(_attached_nics(live))
+        return known[1]
 
     async def allocate(self, id: str, *, in_use: bool) -> Expanded:
         """Allocate IP addresses to a container's IP-filtered NICs, and return the updated container.
@@ -100,7 +111,7 @@ class AddressGuard:
     @contextmanager
     def changing(self, instance: Expanded, live: ContainerHandle) -> Iterator[None]:
         """Reserve the addresses that a running container gains while its devices change."""
-        present = _addresses(_attached_nics(live))
+        present = self._attached_addresses(live)
         wanted = _addresses(used_by.nics_of(instance))
         with self._reserve(instance, {address: nic for address, nic in wanted.items() if address not in present}):
             yield

@@ -35,6 +35,11 @@ class DeviceNodeWatcher:
         """Rebuild the watch list because the configured devices have changed."""
         self._changed.set()
 
+    def add(self, live: ContainerHandle) -> None:
+        """Watch the device nodes of a container that has started or was reattached, if it uses any."""
+        if _watched_paths(live, self._pools):
+            self.refresh()
+
     async def run(self) -> None:
         """Watch device nodes until cancelled.
 

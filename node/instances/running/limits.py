@@ -5,6 +5,7 @@ The limits cover CPU, memory, disk I/O, process count and priorities.
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import structlog
 import trio
@@ -38,6 +39,8 @@ class CgroupLimits:
         self._layout = layout
         self._live = live
         self._is_rebalance_due = False
+        self._unconfined = WeakKeyDictionary[ContainerHandle, Collection[int]]()
+        """The containers that were found to have all available CPUs, with those CPUs."""
 
     def start_settings(
         self, project: str, config: Mapping[str, str], devices: Devices, rootfs: Path, cpus: str
@@ -115,7 +118,7 @@ class CgroupLimits:
     async def rebalance_soon(self) -> None:
         """Rebalance CPUs once for all containers that exit in the same iteration of the event loop.
 
-        Each pass reads a file per running container, so one pass per exit would stall the loop when hundreds stop at
+        A pass can write a file per running container, so one pass per exit would stall the loop when hundreds stop at
         once.
         """
         if self._is_rebalance_due:
@@ -126,13 +129,21 @@ class CgroupLimits:
         self.write_cpus(self.balance({}))
 
     def _is_confined(self, live: ContainerHandle, available: Collection[int]) -> bool:
+        """Return whether a container lacks some CPUs. Its cgroup is read once, not on each start or stop of another."""
+        if self._unconfined.get(live) == available:
+            return False
         cpuset = live.running.groups.read("cpuset", "cpuset.cpus")
-        return cpuset is not None and cpuset != "" and limits.parse_cpus(cpuset) != available
+        if cpuset and limits.parse_cpus(cpuset) != available:
+            return True
+        if not live.running.groups.is_pinning:
+            self._unconfined[live] = available
+        return False
 
     def write_cpus(self, chosen: Mapping[str, str]) -> None:
         """Write the cpusets of running containers. Failures are only logged, since a container may be exiting."""
         for id, cpus in chosen.items():
             if live := self._live.get(id):
+                self._unconfined.pop(live, None)
                 try:
                     live.running.groups.write(limits.cpus(cpus))
                 except DriverError as error:

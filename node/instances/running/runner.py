@@ -489,7 +489,9 @@ class Runner:
     def _watch(self, id: str, live: ContainerHandle) -> None:
         self._live[id] = live
         self.reattacher.mark_running(id)
-        self._device_watcher.refresh()
+        self._device_watcher.add(live)
+        if live.bridged:
+            self._networks.repairs.request_port_check()
         self._nursery.start_soon(live.device_cgroup.run, self.driver)
         self._nursery.start_soon(self._serve, id, live)
         self._nursery.start_soon(self._wait_for_exit, id, live)

@@ -14,6 +14,7 @@ import trio.testing
 from lxdnode.drivers.linux import timeouts
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
+from lxdnode.node.instances.running import address_conflicts
 from lxdnode.node.instances.running.limits import CgroupLimits
 from lxdnode.node.members import peers
 
@@ -101,3 +102,22 @@ async def test_containers_that_stop_together_share_one_cpu_rebalance(monkeypatch
     assert balance.call_count == 1
     await resources.rebalance_soon()
     assert balance.call_count == 2
+
+
+def test_cpusets_are_read_once_while_no_container_has_a_cpu_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lxdnode.drivers.linux.limits.usable_cpus", lambda _layout: {0, 1})
+    groups = Mock(is_pinning=False, **{"read.return_value": "0-1"})
+    resources = CgroupLimits(Mock(), Mock(), {"c1": Mock(applied={}, running=Mock(groups=groups))}, Path())
+    assert [resources.balance({}), resources.balance({}), groups.read.call_count] == [{}, {}, 1]
+    resources.write_cpus({"c1": "0"})
+    groups.read.return_value = "0"
+    assert resources.balance({}) == {"c1": "0,1"}
+
+
+def test_addresses_of_a_running_container_are_derived_once_per_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(address_conflicts, "_attached_nics", derive := Mock(return_value=[]))
+    live = Mock(attached_devices={})
+    guard = address_conflicts.AddressGuard(Mock(), Mock(), Mock(), {"c1": live})
+    assert [guard.held(), guard.held(), derive.call_count] == [{}, {}, 1]
+    live.attached_devices["eth0"] = Mock()
+    assert [guard.held(), derive.call_count] == [{}, 2]
