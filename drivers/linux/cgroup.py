@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
@@ -191,8 +191,7 @@ class ContainerCgroups:
         try:
             if (known := self._pinned.get((controller, file))) is not None:
                 return os.pread(known, _PAGE, 0).decode().strip()
-            with open(f"{group}/{file}", "rb", buffering=0) as opened:  # Three times as fast as `Path.read_text`.
-                return opened.readall().decode().strip()
+            return _read(f"{group}/{file}").decode().strip()
         except OSError:
             return None
 
@@ -282,6 +281,15 @@ def _ignore_removed() -> Iterator[None]:
             raise
 
 
+def _read(path: str) -> bytes:
+    """Read a cgroup file with half the system calls that a file object makes."""
+    file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return b"".join(iter(partial(os.read, file, _PAGE), b""))
+    finally:
+        os.close(file)
+
+
 def _write(path: Path, value: str) -> None:
     """Write to a cgroup file without O_CREAT, which takes a directory lock that container root can hold forever."""
     file = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
@@ -295,10 +303,13 @@ def _paths(layout: Layout, monitor: int, prefix: str) -> Iterable[tuple[str, Pat
     mounts = dict(layout.hierarchies)
     if layout.unified:
         mounts |= dict.fromkeys(("", *layout.controllers), layout.unified)
+    # Paths are compared as strings: pathlib takes more than a millisecond for all pairs under cgroup v1.
+    tops = [(controller, f"{mount}/") for controller, mount in mounts.items()]
     for descriptor in Path(f"/proc/{monitor}/fd").iterdir():
         with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
-            if (group := descriptor.readlink()).name.startswith(prefix):
-                yield from ((controller, group) for controller, mount in mounts.items() if group.is_relative_to(mount))
+            group = os.readlink(descriptor)  # noqa: PTH115
+            if group.rpartition("/")[2].startswith(prefix):
+                yield from ((controller, Path(group)) for controller, top in tops if group.startswith(top))
 
 
 def remove(layout: Layout, names: Iterable[str]) -> None:
@@ -311,10 +322,11 @@ def remove(layout: Layout, names: Iterable[str]) -> None:
         DriverError: A cgroup could not be removed.
     """
     deadline = time.monotonic() + scaled_timeout(_EMPTY_TIMEOUT)
-    for top in (mount / name for name in names for mount in layout.mounts()):
-        if top.is_dir():
-            _remove_below(top, deadline)
-            _remove_when_empty(str(top), None, deadline)
+    mounts = layout.mounts()
+    for top in (f"{mount}/{name}" for name in names for mount in mounts):
+        if os.access(top, os.F_OK):
+            _remove_below(Path(top), deadline)
+            _remove_when_empty(top, None, deadline)
 
 
 def _remove_below(top: Path, deadline: float) -> None:

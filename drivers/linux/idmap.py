@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -410,8 +411,7 @@ def _tree(path: Path, entries: IdMap, readonly: bool = False, dev: bool = False)
         if readonly:
             mount_api.set_read_only(tree)
         if entries:
-            with user_namespace(entries) as namespace:
-                mount_api.set_idmap(tree, namespace)
+            map_mount(tree, entries)
     except BaseException:
         os.close(tree)
         raise
@@ -420,7 +420,34 @@ def _tree(path: Path, entries: IdMap, readonly: bool = False, dev: bool = False)
 
 @contextmanager
 def user_namespace(entries: IdMap) -> Iterator[int]:
-    """Yield a descriptor of a new user namespace with the given ID map, held open by a helper process."""
+    """Yield a descriptor of a new user namespace with the given ID map."""
+    namespace = _create_user_namespace(entries)
+    yield namespace.descriptor
+
+
+def map_mount(tree: int, entries: IdMap, *, recursive: bool = False) -> None:
+    """Apply an ID map to a detached mount, or raise `OSError` if the kernel does not support that."""
+    namespace = _user_namespace_for_mounts(entries)
+    mount_api.set_idmap(tree, namespace.descriptor, recursive=recursive)
+
+
+@dataclass(frozen=True)
+class _Namespace:
+    """An open namespace, which is closed with its last reference."""
+
+    descriptor: int
+
+    def __del__(self) -> None:
+        os.close(self.descriptor)
+
+
+@lru_cache(maxsize=1)
+def _user_namespace_for_mounts(entries: IdMap) -> _Namespace:
+    """Return a user namespace that no process may enter. The last one is reused, since most containers share a map."""
+    return _create_user_namespace(entries)
+
+
+def _create_user_namespace(entries: IdMap) -> _Namespace:
     with subprocess.Popen(["unshare", "--user", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin and process.stdout
         process.stdin.write(b"\n")
@@ -429,9 +456,4 @@ def user_namespace(entries: IdMap) -> Iterator[int]:
         lines = [line.split(" ", 1) for entry in entries for line in entry.lxc()]
         for kind, file in (("u", "uid_map"), ("g", "gid_map")):
             Path(f"/proc/{process.pid}/{file}").write_text("".join(f"{rest}\n" for own, rest in lines if own == kind))
-        namespace = os.open(f"/proc/{process.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            yield namespace
-        finally:
-            os.close(namespace)
-            process.stdin.close()
+        return _Namespace(os.open(f"/proc/{process.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC))

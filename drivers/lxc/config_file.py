@@ -56,14 +56,18 @@ the daemon is gone. LXC prepends `exec` and appends arguments, so only one shell
 """
 
 _RETURN_HOOK = (
-    f'for note in "$0"/{PHYSICAL_NIC_KIND}.*; do test -e "$note" && '
-    'exec env PYTHONPATH="$2" "$1" -P -m lxdnode.drivers.devices.nic.physical "$0" "$LXC_NET_NS"; done; true'
+    f"2>&1; for note in {{devices}}/{PHYSICAL_NIC_KIND}.*; do "
+    'test -e "$note" && exec env PYTHONPATH={package} {python} -P -m lxdnode.drivers.devices.nic.physical '
+    '{devices} "$LXC_NET_NS"; done; true #'
 )
-"""Stop hook that returns physical NICs to the host while liblxc still holds the network namespace."""
+"""Stop hook that returns physical NICs to the host while liblxc still holds the network namespace.
+
+Like the start barrier, it gives LXC's `exec` only a redirection, and so runs in the shell that LXC has started.
+"""
 
 _STOP_HOOK = (
-    'read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
-    'test "${stat##* }" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
+    '2>&1; read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
+    'test "${{stat##* }}" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > {stopped}; test "$LXC_TARGET" != reboot #'
 )
 """Post-stop hook that records whether the container stopped or asked for a reboot.
 
@@ -80,6 +84,10 @@ _MAX_CGROUPS = 4096
 """Maximum cgroups per container, out of the host's 65,535. cgroup v1 has no such setting."""
 PAYLOAD_PREFIX = "lxd-node.payload."
 """Name prefix of containers' cgroups."""
+PIVOT = "lxd-node.pivot"
+"""The cgroup to which an exiting monitor moves, so that it can remove its own. It is shared and never removed, because
+one per container would cost each stop the creation and removal of two cgroups in every hierarchy.
+"""
 
 
 def has_device_rules(layout: Layout) -> bool:
@@ -187,7 +195,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
 
 
 def _base(configuration: Configuration) -> Iterable[str]:
-    container, monitor, pivot = cgroup_names(configuration.group)
+    container, monitor, _old_pivot = cgroup_names(configuration.group)
     yield f"lxc.log.file = {configuration.lxc_log}"
     yield "lxc.log.level = warn"
     yield f"lxc.uts.name = {configuration.hostname or configuration.name}"
@@ -200,20 +208,24 @@ def _base(configuration: Configuration) -> Iterable[str]:
     # cannot read it.
     yield "lxc.console.size = auto"
     yield "lxc.console.rotate = 1"
-    # Use exact names, so that leftovers can be removed before a start. With a common prefix, liblxc leaks `lxc.pivot`
-    # at each stop and adds a suffix (NAME-1) after an aborted start.
+    # Use exact names, so that leftovers can be removed before a start. With a common prefix, liblxc adds a suffix
+    # (NAME-1) after an aborted start.
     yield f"lxc.cgroup.dir.container = {container}"
     yield f"lxc.cgroup.dir.monitor = {monitor}"
-    yield f"lxc.cgroup.dir.monitor.pivot = {pivot}"
+    yield f"lxc.cgroup.dir.monitor.pivot = {PIVOT}"
     yield "lxc.hook.version = 1"
-    paths = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
-    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, paths))}"
-    yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
+    paths = (configuration.stopped, configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
+    stopped, devices, python, package = (shlex.quote(str(path)) for path in paths)
+    yield f"lxc.hook.stop = {_RETURN_HOOK.format(devices=devices, python=python, package=package)}"
+    yield f"lxc.hook.post-stop = {_STOP_HOOK.format(stopped=stopped)}"
 
 
 def cgroup_names(group: str) -> tuple[str, str, str]:
-    """Return the names of a container's payload, monitor and pivot cgroups. None may exist before a start."""
-    return (PAYLOAD_PREFIX + group, f"lxd-node.monitor.{group}", f"lxd-node.pivot.{group}")
+    """Return the names of a container's payload, monitor and pivot cgroups. None may exist before a start.
+
+    Only containers that were started by earlier versions have a pivot cgroup of their own.
+    """
+    return (PAYLOAD_PREFIX + group, f"lxd-node.monitor.{group}", f"{PIVOT}.{group}")
 
 
 def _rootfs(configuration: Configuration) -> Iterable[str]:

@@ -20,6 +20,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, remove
 from lxdnode.drivers.linux.netlink import network_namespace
@@ -112,7 +113,7 @@ class RunningContainer:
 
     async def _stop_reason(self) -> StopReason:
         with contextlib.suppress(FileNotFoundError):
-            if (await trio.Path(self.stopped).read_text()).strip() == "reboot":
+            if self.stopped.read_text().strip() == "reboot":
                 ran = time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / os.sysconf("SC_CLK_TCK")
                 await trio.sleep(max(_MIN_REBOOT_INTERVAL - ran, 0))
                 return "reboot"
@@ -296,9 +297,16 @@ class Runtime:
         return running
 
     async def _request_start(self, name: str, file: Path) -> str:
+        delegated = idmap.host_range() or idmap.Range(0, 0)
         self._starts[name] = answered = trio.Event()
         try:
-            return await self.spawner.request("start", path=str(self.directory), name=name, configuration=str(file))
+            return await self.spawner.request(
+                "start",
+                path=str(self.directory),
+                name=name,
+                configuration=str(file),
+                delegated_ids=(delegated.base, delegated.size),
+            )
         finally:
             self._starts.pop(name, None)
             answered.set()

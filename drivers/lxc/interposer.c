@@ -7,7 +7,11 @@
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
+#include <fcntl.h>
+#include <stdarg.h>
 #include <stdbool.h>
+#include <stdio.h>
+#include <string.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -21,6 +25,7 @@ static __typeof__(accept4) *libc_accept4;
 static __typeof__(connect) *libc_connect;
 
 static bool guard_exec;
+static unsigned long long delegated_first, delegated_end;
 
 /* Resolve at load time: the exec wrappers run inside the container's root, where the dynamic linker must not run. */
 __attribute__((constructor)) static void resolve_libc_functions(void)
@@ -76,6 +81,68 @@ int execve(const char *path, char *const argv[], char *const envp[])
 int execv(const char *path, char *const argv[])
 {
     return execve(path, argv, environ);
+}
+
+/* Declare the host IDs that /etc/subuid and /etc/subgid delegate to root. */
+void lxd_node_set_delegated_ids(unsigned int first, unsigned int count)
+{
+    delegated_first = first;
+    delegated_end = delegated_first + count;
+}
+
+/*
+ * Do the work of the shell command "newuidmap PID FIRST HOST_FIRST COUNT...", or newgidmap, if it maps only delegated
+ * IDs. Root needs these programs only for that check, and starting them takes a fifth of a container's start.
+ * Returns false if the command must still be run.
+ */
+static bool write_id_map(const char *command)
+{
+    char kind, path[32], map[4096];
+    unsigned long long first, host_first, count;
+    size_t length = 0;
+    int pid, parsed = 0;
+
+    if (sscanf(command, "new%cidmap %d%n", &kind, &pid, &parsed) != 2 || !strchr("ug", kind))
+        return false;
+    for (command += parsed; *command; command += parsed) {
+        if (sscanf(command, "%10llu %10llu %10llu%n", &first, &host_first, &count, &parsed) != 3)
+            return false;
+        if (host_first < delegated_first || host_first >= delegated_end || count > delegated_end - host_first)
+            return false;
+        length += snprintf(map + length, sizeof(map) - length, "%llu %llu %llu\n", first, host_first, count);
+        if (length >= sizeof(map))
+            return false;
+    }
+    snprintf(path, sizeof(path), "/proc/%d/%cid_map", pid, kind);
+    int file = open(path, O_WRONLY | O_CLOEXEC);
+    if (file < 0)
+        return false;
+    bool is_written = write(file, map, length) > 0;
+    close(file);
+    return is_written;
+}
+
+/* liblxc runs newuidmap and newgidmap with execl("/bin/sh", "sh", "-c", command, NULL), each in a fork. */
+int execl(const char *path, const char *first, ...)
+{
+    size_t count = 1;
+    va_list rest;
+
+    va_start(rest, first);
+    while (va_arg(rest, char *))
+        count++;
+    va_end(rest);
+
+    char *argv[count + 1];
+    argv[0] = (char *)first;
+    va_start(rest, first);
+    for (size_t i = 1; i <= count; i++)
+        argv[i] = va_arg(rest, char *);
+    va_end(rest);
+
+    if (count == 3 && strcmp(path, "/bin/sh") == 0 && strcmp(argv[1], "-c") == 0 && write_id_map(argv[2]))
+        _exit(0);
+    return libc_execve(path, argv, environ);
 }
 
 static bool peer_is_root(int fd)

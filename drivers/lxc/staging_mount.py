@@ -128,7 +128,7 @@ def _stage_mount(mount: Mount, target: Path, entries: idmap.IdMap) -> Part:
             opened.callback(os.close, tree := mount_api.open_tree(mount.source, recursive=recursive))
             if is_mapped:
                 mount_api.set_nodev(tree, recursive=True)
-                mount_api.set_idmap(tree, opened.enter_context(idmap.user_namespace(entries)), recursive=True)
+                idmap.map_mount(tree, entries, recursive=True)
             # The container still receives mount events from the source.
             mount_api.set_propagation(tree, "slave", recursive=True)
             mount_api.move_mount(tree, target)

@@ -160,6 +160,7 @@ def _container(request: Request) -> Any:
 def _start(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     """Start a container from its configuration file and reply with init's PID. Failure details are in its log."""
     _libc.lxd_node_guard_exec()
+    _libc.lxd_node_set_delegated_ids(*map(ctypes.c_uint, request["delegated_ids"]))
     container = _container(request)
     if not container.load_config(request["configuration"]):
         reply("error", f"liblxc rejected the configuration {request['configuration']}")
