@@ -1,29 +1,93 @@
-"""Print two sets of result files side by side as Markdown. Each figure is the median over the files of a set."""
+"""Compare two sets of result files, and print the comparison as Markdown.
+
+Each figure is the median over the files of a set. A ratio is our cost divided by the baseline's, so lower is better.
+"""
 
 import argparse
 import json
 import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-Run = dict[str, Any]
+_CONCURRENT = (".conc", "fill_")
+"""Parts of the names of rows that are compared by throughput, because their latency is mostly queueing."""
+_UNITS = {"Gbit": "Gbit/s", "MiB": "MiB", "percent": "%", "_s.": "s"}
+"""Unit of a plain number, by a part of its name followed by a dot."""
 
 
-def _is_timing(value: object) -> bool:
-    return isinstance(value, dict) and "wall_s" in value
+@dataclass(frozen=True)
+class Comparison:
+    """One measurement on both sides. A side is None if it has no figure, for example because all requests failed.
+
+    Attributes:
+        unit: Empty for a count, which has no ratio.
+        errors: Failed requests of our side and of the baseline.
+    """
+
+    name: str
+    unit: str
+    ours: float | None
+    baseline: float | None
+    errors: tuple[int, int] = (0, 0)
+
+    @property
+    def ratio(self) -> float | None:
+        """Our cost divided by the baseline's, or None if the figures have no meaningful ratio."""
+        if not self.unit or self.ours is None or self.baseline is None or self.ours < 0 or self.baseline <= 0:
+            return None
+        return self.baseline / self.ours if self.unit.endswith("/s") else self.ours / self.baseline
 
 
-def _median(runs: list[Run], name: str, column: str) -> float | None:
-    values: list[float] = [run[name][column] for run in runs if column in run.get(name, {})]
-    return statistics.median(values) if values else None
+def _figure(name: str, value: Any) -> tuple[float | None, str]:
+    """Return the number and the unit of a value in a result file."""
+    if isinstance(value, dict) and "wall_s" in value:
+        if any(part in name for part in _CONCURRENT):
+            return value.get("throughput_per_s"), "/s"
+        return value.get("p50_ms"), "ms"
+    if isinstance(value, dict):  # One value per member.
+        value = statistics.mean(one for one in value.values() if one is not None)
+    elif isinstance(value, list):  # Lost writes.
+        value = len(value)
+    elif isinstance(value, str):  # The message of a failed suite.
+        value = 1
+    return value, next((unit for part, unit in _UNITS.items() if part in f"{name}."), "")
 
 
-def _format(value: float | None) -> str:
-    return "" if value is None else f"{value:.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+def compare(ours: Iterable[Path], baseline: Iterable[Path]) -> dict[str, Comparison]:
+    """Return the comparison of each measurement in two sets of result files, by name."""
+    sides = [[json.loads(path.read_text())["results"] for path in paths] for paths in (ours, baseline)]
+    comparisons = {}
+    for name, example in {name: value for runs in sides for run in runs for name, value in run.items()}.items():
+        medians, errors = [], []
+        for values in ([run[name] for run in runs if name in run] for runs in sides):
+            figures = [figure for value in values if (figure := _figure(name, value)[0]) is not None]
+            medians.append(statistics.median(figures) if figures else None)
+            errors.append(sum(value.get("errors", 0) for value in values if isinstance(value, dict)))
+        comparisons[name] = Comparison(name, _figure(name, example)[1], medians[0], medians[1], (errors[0], errors[1]))
+    return comparisons
 
 
-def _print_row(*cells: str) -> None:
-    print("|", " | ".join(cells), "|")
+def format_figure(value: float | None, unit: str = "") -> str:
+    """Format a figure with about three significant digits."""
+    if value is None:
+        return "–"  # noqa: RUF001
+    digits = 0 if abs(value) >= 100 or (not unit and isinstance(value, int)) else 1 if abs(value) >= 10 else 2
+    return f"{value:,.{digits}f}{'' if unit in ('', '%', '/s') else ' '}{unit}"
+
+
+def format_cells(row: Comparison) -> list[str]:
+    """Return the table cells of a comparison: ours, the baseline and the ratio."""
+    sides = zip((row.ours, row.baseline), row.errors, strict=True)
+    cells = [format_figure(value, row.unit) + (f" ({errors} failed)" if errors else "") for value, errors in sides]
+    return [*cells, format_figure(row.ratio)]
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: int = 1) -> str:
+    """Return a Markdown table. The columns after the first `text_columns` are aligned right."""
+    alignment = ["---"] * text_columns + ["--:"] * (len(header) - text_columns)
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, alignment, *rows))
 
 
 def main() -> None:
@@ -31,22 +95,8 @@ def main() -> None:
     parser.add_argument("files", nargs="+", type=Path)
     parser.add_argument("--versus", nargs="+", type=Path, required=True, help="result files of the baseline")
     options = parser.parse_args()
-    sides = [[json.loads(path.read_text())["results"] for path in paths] for paths in (options.files, options.versus)]
-    values = {name: value for runs in sides for run in runs for name, value in run.items()}
-
-    _print_row("measurement", "p50 ms", "baseline", "speed-up", "per s", "baseline", "errors", "baseline")
-    _print_row("---", *["--:"] * 7)
-    for name in (name for name, value in values.items() if _is_timing(value)):
-        ours, baseline = (_median(runs, name, "p50_ms") for runs in sides)
-        ratio = baseline / ours if ours and baseline else None
-        rates = (_median(runs, name, "throughput_per_s") for runs in sides)
-        errors = (str(sum(run[name]["errors"] for run in runs if name in run)) for runs in sides)
-        _print_row(name, *map(_format, (ours, baseline, ratio, *rates)), *errors)
-    print()
-    _print_row("value", "each round", "baseline")
-    _print_row("---", "---", "---")
-    for name in (name for name, value in values.items() if not _is_timing(value)):
-        _print_row(name, *(", ".join(str(run.get(name, "-")) for run in runs) for runs in sides))
+    rows = ([name, *format_cells(row)] for name, row in compare(options.files, options.versus).items())
+    print(format_table(["Measurement", "Ours", "Baseline", "Ratio"], rows))
 
 
 if __name__ == "__main__":
