@@ -70,6 +70,9 @@ class ContainerJsonCache:
             return known[1]
         text = _encoder.encode(render_container(view, expand(view, id), live_state))
         self._known[id] = (key, text)
+        existing = view.raw_records(CONTAINERS.name, "")
+        if len(self._known) > 2 * len(existing):  # Amortized O(1), because at least half of the entries go.
+            self._known = {id: known for id, known in self._known.items() if id in existing}
         return text
 
     async def render_all(
@@ -86,9 +89,6 @@ class ContainerJsonCache:
             parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
             if number % _SLICE == 0:
                 await trio.lowlevel.checkpoint()
-        existing = view.raw_records(CONTAINERS.name, "")
-        if len(self._known) > 2 * len(existing) + _SLICE:
-            self._known = {id: known for id, known in self._known.items() if id in existing}
         return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
 

@@ -73,7 +73,7 @@ def _record_of_map(kind: Any) -> type[msgspec.Struct] | None:
 class Table(Generic[R]):
     """A database table whose values are decoded as one record type."""
 
-    _MIN_CACHE_LIMIT = 1024
+    _MIN_CACHE_LIMIT = 32
 
     def __init__(self, name: str, record: type[R], kind: str = "") -> None:
         """Define a table. `kind` is the entity type, needed if its objects have names or are referenced."""

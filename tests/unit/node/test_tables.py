@@ -104,7 +104,7 @@ def test_decode_cache_is_bounded() -> None:
         state = State().put(number + 1, "things", "", str(number), things.encode(Thing(name=f"thing {number}")))
         assert View(state).get(things, str(number)) == Thing(name=f"thing {number}")
         assert View(state).get(things, str(number)) is View(state).get(things, str(number))
-    assert len(things._cache) <= 1024
+    assert len(things._cache) <= 32
 
 
 def test_update_preserves_unknown_fields() -> None:
