@@ -8,6 +8,7 @@ import argparse
 import contextlib
 import itertools
 import json
+import secrets
 import statistics
 import tempfile
 import time
@@ -40,6 +41,7 @@ _PRESEED = {
         }
     ],
 }
+_PREFIX = f"soak{secrets.token_hex(2)}"  # Tells this run's cgroups from those of others.
 _PROXY = {"type": "proxy", "listen": "tcp:127.0.0.1:7000", "connect": "tcp:127.0.0.1:80"}
 
 
@@ -74,7 +76,7 @@ def _sample(cluster: Cluster) -> Sample:
                 sample["threads"] += len(list((process / "task").iterdir()))
                 sample["processes"] += 1
     sample["memory_MiB"] = round(sample["memory_MiB"], 1)
-    sample["cgroups"] = sum(1 for mount in detect().mounts() for _ in mount.glob("lxd-node.*.soak-*"))
+    sample["cgroups"] = sum(1 for mount in detect().mounts() for _ in mount.glob(f"lxd-node.*.{_PREFIX}-*"))
     return sample
 
 
@@ -95,11 +97,11 @@ def _use(via: Daemon, name: str) -> None:
 
 def _cycle(cluster: Cluster, number: int, fingerprint: str) -> None:
     target, via = (cluster.members[(number + offset) % len(cluster.members)] for offset in (0, 1))
-    name = f"soak-{number}"
+    name = f"{_PREFIX}-{number}"
     _launch(via, target, name, fingerprint, devices={"web": _PROXY})
     try:
         _use(via, name)
-        _use(via, f"soak-{target.name}")
+        _use(via, f"{_PREFIX}-{target.name}")
         via.get("/1.0/instances?recursion=2")
         assert target.request("GET", "/1.0/metrics")[0] == 200
     finally:
@@ -123,7 +125,7 @@ def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> 
     fingerprint = image_fingerprint(image)
     cluster[1].call("POST", "/1.0/images", image, {"Content-Type": "application/octet-stream"})
     for member in cluster.members:
-        _launch(member, member, f"soak-{member.name}", fingerprint)
+        _launch(member, member, f"{_PREFIX}-{member.name}", fingerprint)
     with ThreadPoolExecutor() as pool:
         list(pool.map(_fill_caches, cluster.members))
 
