@@ -23,6 +23,7 @@ from lxdnode.raft.fsm.transaction import Members, encode
 from lxdnode.raft.storage import wal
 from lxdnode.raft.storage.disk import Directory
 from lxdnode.raft.storage.log import Identity
+from tests.bench.api import measure
 from tests.bench.etcd import Etcd, measure_gateway, measure_grpc
 from tests.harness.daemons import within
 from tests.harness.raft.transactions import member_put, transaction
@@ -33,6 +34,7 @@ CLIENTS = (1, 64)
 SIZE = 300
 # Ratios to etcd's JSON gateway, through the leader: minimum throughput at 64 clients, maximum latency at one.
 THROUGHPUT, LATENCY = 2.5, 1.0
+_ROW_PREFIXES = {"lxd-node": "lxd_node", "etcd, JSON": "etcd_json", "etcd, gRPC": "etcd_grpc"}
 Results = dict[tuple[str, str, int], list[list[float]]]
 """The commit latencies of each round in seconds, by store, member role and number of clients."""
 
@@ -84,18 +86,27 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3, help="rounds to take the median of (default: 3)")
     parser.add_argument("--seconds", type=float, default=4.0, help="duration of each measurement (default: 4)")
     parser.add_argument("--scratch", default="/tmp", help="directory for the databases (default: /tmp)")
+    parser.add_argument("--out", type=Path, metavar="DIR", help="also write the results to DIR/store.json")
     options = parser.parse_args()
     results: Results = defaultdict(list)
+    rows = measure.Results(daemon_cpu=lambda: 0.0)
     for _ in range(options.rounds):
         _in_folder(options.scratch, lambda folder: _measure_ours(folder, options.seconds, results))
         _in_folder(options.scratch, lambda folder: _measure_etcd(folder, options.seconds, results))
+    if options.out:
+        for (store, through, clients), rounds in results.items():
+            name = f"{_ROW_PREFIXES[store]}.{through}.{'seq' if clients == 1 else f'conc{clients}'}"
+            durations = [duration for took in rounds for duration in took]
+            rows.add(name, measure.summarize(durations, options.seconds * len(rounds)))
+        options.out.mkdir(parents=True, exist_ok=True)
+        _in_folder(options.scratch, lambda folder: rows.save(options.out / "store.json", folder))
     return _print(results, options.seconds)
 
 
-def _in_folder(scratch: str, measure: Callable[[Path], None]) -> None:
+def _in_folder(scratch: str, action: Callable[[Path], None]) -> None:
     directory = Path(tempfile.mkdtemp(prefix="lxdn-store-", dir=scratch))
     try:
-        measure(directory)
+        action(directory)
     finally:
         shutil.rmtree(directory)
 
