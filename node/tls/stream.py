@@ -3,6 +3,7 @@
 Keys, protocols and certificate verification are configured in the context passed in.
 """
 
+import errno
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -12,6 +13,7 @@ from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, dump_certificate
 
 from lxdnode.node.tls.chain_limits import ScreenedConnection
+from lxdnode.node.trio_util import StreamWrapper
 
 _READ = 256 * 2**10
 _RECORD = 16 * 2**10
@@ -32,6 +34,27 @@ could do so in every record.
 Step = Callable[[Callable[[], str]], Awaitable[str]]
 
 
+class _WaitingSocket(StreamWrapper):
+    """Socket stream that waits for data before it reads.
+
+    trio reads first and waits if that fails. Between requests and Raft messages it nearly always fails.
+    """
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        super().__init__(stream)
+        self._socket = stream.socket
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        while (descriptor := self._socket.fileno()) >= 0:
+            await trio.lowlevel.wait_readable(descriptor)
+            try:
+                return os.read(self._socket.fileno(), max_bytes or _READ)  # It may have been closed in the meantime.
+            except OSError as error:
+                if error.errno not in (errno.EAGAIN, errno.EBADF):
+                    raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
+        raise trio.ClosedResourceError("this socket was already closed")
+
+
 class RecordLimitedStream(trio.abc.Stream):
     """Stream wrapper that returns only a few TLS records per read, to bound the time spent in one OpenSSL call."""
 
@@ -40,6 +63,11 @@ class RecordLimitedStream(trio.abc.Stream):
         self.count = 0  # TLS records returned so far.
         self._data = memoryview(b"")
         self._gap = 0  # Bytes of the last record that have not arrived yet.
+
+    @property
+    def complete_count(self) -> int:
+        """Number of TLS records returned so far, without an incomplete last one."""
+        return self.count - (self._gap > 0)
 
     # Avoids a copy.
     async def receive_some(self, max_bytes: int | None = None) -> memoryview:  # type: ignore[override]
@@ -102,8 +130,9 @@ class TLSStream(trio.abc.HalfCloseableStream):
         if name:
             self._tls.set_tlsext_host_name(name.encode())
         self._flushing = trio.Lock()
-        self._records = RecordLimitedStream(transport)
+        self._records = RecordLimitedStream(_WaitingSocket(transport))
         self._data_records = 0  # Records that contained application data.
+        self._empty_records = 0  # Other records that OpenSSL is known to have processed.
         self._rest = b""
         self._unsent = b""  # Ciphertext that the socket has not accepted yet.
 
@@ -170,21 +199,22 @@ class TLSStream(trio.abc.HalfCloseableStream):
         """Return all data that can be decrypted now, or None after the peer's close_notify."""
         records: list[bytes] = []
         try:
-            while True:
+            # Each call returns one record. Counting them saves the last call, which would only raise WantReadError.
+            while self._data_records + self._empty_records < self._records.count:
                 records.append(self._tls.recv(_RECORD))
+                self._data_records += 1
         except SSL.WantReadError:
-            self._data_records += len(records)
-            if self._records.count - self._data_records > _MAX_EMPTY_RECORDS + self._data_records // 1000:
+            self._empty_records = self._records.complete_count - self._data_records
+            if self._empty_records > _MAX_EMPTY_RECORDS + self._data_records // 1000:
                 raise trio.BrokenResourceError(
                     "TLS failed: the peer sent too many records without application data"
                 ) from None
-            return b"".join(records)
         except SSL.ZeroReturnError:
             return b"".join(records) or None
         except SSL.Error as error:
-            if records:
-                return b"".join(records)
-            raise trio.BrokenResourceError(f"TLS failed: {error}") from error
+            if not records:
+                raise trio.BrokenResourceError(f"TLS failed: {error}") from error
+        return b"".join(records)
 
     async def _fill(self) -> bool:
         """Pass the next received records to OpenSSL. Return False at EOF."""
@@ -199,13 +229,12 @@ class TLSStream(trio.abc.HalfCloseableStream):
         """Encrypt and send data in 256 KiB pieces, after any data buffered by `send_nowait`."""
         view = memoryview(data)
         for start in range(0, max(len(view), 1), _READ):
-            try:
-                self._tls.sendall(bytes(view[start : start + _READ]))
-            except SSL.Error as error:
-                raise trio.BrokenResourceError(f"TLS failed: {error}") from error
-            await self._flush()
+            if self.send_nowait(view[start : start + _READ]):
+                await trio.lowlevel.checkpoint()
+            else:
+                await self._flush()
 
-    def send_nowait(self, data: bytes) -> bool:
+    def send_nowait(self, data: bytes | memoryview) -> bool:
         """Encrypt data and send as much as possible without blocking. Return whether all of it was sent.
 
         The remainder is sent by the next `send_all` call, which may pass empty data.
@@ -217,10 +246,11 @@ class TLSStream(trio.abc.HalfCloseableStream):
         if self._flushing.locked() or self._unsent:
             return False
         ciphertext = self._take()
-        with suppress(OSError):  # Full or broken. `send_all` handles both.
-            ciphertext = ciphertext[os.write(self.transport_stream.socket.fileno(), ciphertext) :]
-        self._unsent = ciphertext
-        return not ciphertext
+        try:
+            self._unsent = ciphertext[os.write(self.transport_stream.socket.fileno(), ciphertext) :]
+        except OSError:  # Full or broken. `_flush` handles both.
+            self._unsent = ciphertext
+        return not self._unsent
 
     async def _flush(self) -> None:
         """Send all pending ciphertext, holding a lock to keep it in order."""

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
+from OpenSSL import SSL
 
 from lxdnode.api.server.tls_listener import make_context
 from lxdnode.node.errors import Unavailable
@@ -95,6 +97,48 @@ async def test_one_read_decrypts_limited_number_of_records(tmp_path: Path) -> No
             data = await accepted.receive_some()
             assert 0 < len(data) < 50
             received += len(data)
+
+
+async def test_small_message_needs_one_decryption_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with connected(tmp_path) as (accepted, dialled):
+        await dialled.send_all(b"first")  # Reading it also accounts for the records of the handshake.
+        assert await accepted.receive_some() == b"first"
+        calls, recv = [], SSL.Connection.recv
+
+        def counted(connection: SSL.Connection, size: int) -> bytes:
+            calls.append(size)
+            return recv(connection, size)
+
+        monkeypatch.setattr(SSL.Connection, "recv", counted)
+        for _ in range(10):
+            await dialled.send_all(b"next")
+            assert await accepted.receive_some() == b"next"
+        assert len(calls) == 10
+
+
+@pytest.mark.parametrize("piece", [1, 4, 7, 30])
+async def test_records_that_arrive_in_pieces_are_decrypted(tmp_path: Path, piece: int) -> None:
+    async with connected(tmp_path) as (accepted, dialled), trio.open_nursery() as nursery:
+        assert isinstance(dialled, TLSStream)
+        for part in (b"a", b"bc", b"def"):
+            dialled._tls.sendall(part)
+        ciphertext = dialled._take()
+
+        async def trickle() -> None:
+            for start in range(0, len(ciphertext), piece):
+                await dialled.transport_stream.send_all(ciphertext[start : start + piece])
+                await trio.testing.wait_all_tasks_blocked()
+
+        nursery.start_soon(trickle)
+        assert await receive(accepted, 6) == b"abcdef"
+
+
+async def test_closing_ends_current_and_later_reads(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (accepted, _dialled), trio.open_nursery() as nursery:
+        nursery.start_soon(accepted.aclose)
+        for _ in range(2):
+            with pytest.raises(trio.ClosedResourceError):
+                await accepted.receive_some()
 
 
 async def test_certificate_other_than_pinned_is_rejected(tmp_path: Path) -> None:
