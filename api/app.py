@@ -1,18 +1,19 @@
 """The Quart application: blueprints, the authorization hook, error handlers, CORS and request logging."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, cast
 
 import quart
 import structlog
 import trio
-from quart.globals import websocket_ctx
+from quart.globals import request_ctx, websocket_ctx
+from quart.sessions import NullSession, SessionInterface
 from quart.wrappers import BaseRequestWebsocket, Request, Response
 from quart_trio import QuartTrio
 from quart_trio.wrappers import TrioResponse
 from werkzeug.exceptions import HTTPException, InternalServerError, MethodNotAllowed, NotFound
-from werkzeug.routing import WebsocketMismatch
+from werkzeug.routing import MapAdapter, WebsocketMismatch
 
 from lxdnode.api import permissions, responses, routes
 from lxdnode.api.auth import RequestLimiter, authorize
@@ -25,6 +26,7 @@ from lxdnode.api.server.adapter import HTTPConnection, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.services import Services
+from lxdnode.node.settings.settings import Settings
 
 logger = structlog.get_logger(__name__)
 _FORM = "application/x-www-form-urlencoded"
@@ -81,11 +83,21 @@ class _ForwardingConnection(HTTPConnection):
         return await request.while_connected(relaying) is not False
 
 
+class _NoSessions(SessionInterface):
+    """Gives all requests the same read-only session. The API uses no cookies."""
+
+    _SESSION = NullSession()
+
+    async def open_session(self, app: quart.Quart, request: BaseRequestWebsocket) -> NullSession:
+        return self._SESSION
+
+
 class App(QuartTrio):
     """The REST API application of one member."""
 
     asgi_http_class = _ForwardingConnection
     asgi_websocket_class = WebsocketConnection
+    session_interface = _NoSessions()  # type: ignore[assignment]
 
     def __init__(self, services: Services, blueprints: Iterable[ApiBlueprint]) -> None:
         super().__init__("lxdnode.api", static_folder=None)
@@ -108,25 +120,25 @@ class App(QuartTrio):
             self.register_blueprint(blueprint)
             self.routes |= blueprint.routes
 
-        self.before_request(_handle_preflight)
         self.before_request(_before_request)
         self.before_websocket(_before_websocket)
-        self.after_request(_add_cors_headers)
-        self.after_request(_mark_stale)
-        self.after_request(_log_request)
-        self.after_request(_count_request)
+        self.after_request(_after_request)
         self.register_error_handler(OnOtherMember, _forward_to_owner)
         self.register_error_handler(MethodNotAllowed, _handle_unsupported_method)
         self.register_error_handler(HTTPException, _handle_http_error)
         self.register_error_handler(Exception, _handle_error)
 
+    def create_url_adapter(self, request: BaseRequestWebsocket | None) -> MapAdapter | None:
+        """Bind the routes to a request. Quart would parse and encode the Host header, on which no route depends."""
+        if request is None:
+            return None
+        query = request.query_string.decode()
+        return MapAdapter(self.url_map, "lxd-node", "/", "", request.scheme, request.path, request.method, query)
+
 
 def create_app(services: Services) -> App:
     """Create the API application with all routes, backed by the daemon's services."""
     return App(services, routes.BLUEPRINTS)
-
-
-current_app = cast(App, quart.current_app)
 
 
 def _scope() -> dict[str, Any]:
@@ -137,24 +149,25 @@ def _scope() -> dict[str, Any]:
 # Before the handler.
 
 
-async def _handle_preflight() -> Response | None:
-    """Respond to an OPTIONS request for any path. Browsers send these without credentials."""
-    if quart.request.method != "OPTIONS":
-        return None
+async def _before_request() -> Response | None:
+    incoming = request_ctx.request
+    if incoming.method == "OPTIONS":
+        return _preflight_response()
+    return await _admit(cast(App, request_ctx.app), incoming)
+
+
+async def _before_websocket() -> Response | None:
+    return await _admit(cast(App, websocket_ctx.app), websocket_ctx.websocket)
+
+
+def _preflight_response() -> Response:
+    """Return the response to an OPTIONS request for any path. Browsers send these without credentials."""
     response = TrioResponse(b"", 200)
     del response.headers["Content-Type"]
     return response
 
 
-async def _before_request() -> Response | None:
-    return await _admit(quart.request)
-
-
-async def _before_websocket() -> Response | None:
-    return await _admit(quart.websocket)
-
-
-async def _admit(incoming: BaseRequestWebsocket) -> Response | None:
+async def _admit(app: App, incoming: BaseRequestWebsocket) -> Response | None:
     """Authenticate, authorize and validate an HTTP request or websocket. No handler runs without this step.
 
     Returns:
@@ -165,7 +178,7 @@ async def _admit(incoming: BaseRequestWebsocket) -> Response | None:
         Invalid: The request uses a header that is not allowed for this caller or route.
         NotFound: The request is for an unknown project.
     """
-    app, scope = current_app, cast(dict[str, Any], incoming.scope)
+    scope = cast(dict[str, Any], incoming.scope)
     request = ApiRequest(app.services, scope, incoming.view_args or {}, app.limiter, app.shutting_down)
     scope[SCOPE_KEY] = request
     if incoming.endpoint is None:
@@ -213,43 +226,45 @@ async def _check_access(route: Route, request: ApiRequest) -> Response | None:
 # After the handler.
 
 
-async def _add_cors_headers(response: Response) -> Response:
-    """Add the configured CORS headers to a response, except on /internal paths."""
-    if quart.request.path.startswith("/internal"):
-        return response
-    settings = current_app.node.settings
-    if "origin" in quart.request.headers and settings.get("core.https_allowed_origin"):
+async def _after_request(response: Response) -> Response:
+    """Count and log a request, and add the headers that do not depend on its route.
+
+    This is a single hook, because Quart inspects each hook again for every request.
+    """
+    app, incoming = cast(App, request_ctx.app), request_ctx.request
+    scope = cast(dict[str, Any], incoming.scope)
+    request: ApiRequest | None = scope.get(SCOPE_KEY)
+    if request is not None and not isinstance(response, Forward):  # The other member reports a forwarded request.
+        route, status = app.routes.get(incoming.endpoint or ""), response.status_code
+        seconds = trio.current_time() - request.started_at
+        _count_request(request, route, status, seconds)
+        if route is not None:
+            _log_request(request, scope["raw_path"].decode("ascii"), status, seconds)
+    # Successful writes are not stale, because Raft has validated them.
+    if request is not None and request.stale is not None and (request.method == "GET" or response.status_code >= 400):
+        responses.mark_stale(response, request.stale)
+    if not incoming.path.startswith("/internal"):
+        _add_cors_headers(app.node.settings, scope["lxdnode.headers"], response)
+    return response
+
+
+def _add_cors_headers(settings: Settings, request_headers: Mapping[str, str], response: Response) -> None:
+    """Add the configured CORS headers to a response."""
+    if "origin" in request_headers and settings.get("core.https_allowed_origin"):
         for name, key in _CORS:
             if value := settings.get(key):
                 response.headers[name] = value
     if settings.flag("core.https_allowed_credentials"):
         response.headers["Access-Control-Allow-Credentials"] = "true"
-    return response
 
 
-async def _mark_stale(response: Response) -> Response:
-    """Mark a response as possibly stale if the local database could not be confirmed as up to date.
-
-    Successful writes are not marked, because Raft has validated them.
-    """
-    request: ApiRequest | None = _scope().get(SCOPE_KEY)
-    if request is None or request.stale is None or (request.method != "GET" and response.status_code < 400):
-        return response
-    return responses.mark_stale(response, request.stale)
-
-
-async def _log_request(response: Response) -> Response:
+def _log_request(request: ApiRequest, path: str, status: int, seconds: float) -> None:
     """Log a routed request: changes at info level, status 500 as a warning, and everything else at debug level.
 
-    A request that starts an operation is logged when the operation ends, and a forwarded one by the other member.
+    A request that starts an operation is logged when the operation ends. `path` is still percent-encoded, so it has no
+    control characters.
     """
-    scope = _scope()
-    request: ApiRequest | None = scope.get(SCOPE_KEY)
-    if request is None or quart.request.endpoint is None or isinstance(response, Forward):
-        return response
-    path, status = scope["raw_path"].decode("ascii"), response.status_code  # Still encoded: no control characters.
-    seconds = round(trio.current_time() - request.started_at, 3)
-    summary = {"author": request.caller.author, "request": f"{request.method} {path}", "seconds": seconds}
+    summary = {"author": request.caller.author, "request": f"{request.method} {path}", "seconds": round(seconds, 3)}
     if request.method in ("GET", "HEAD") or status in (202, 401) or path.startswith("/internal/"):
         logger.debug("request answered", status=status, **summary)
     elif status < 400:
@@ -257,19 +272,13 @@ async def _log_request(response: Response) -> Response:
     else:
         log = logger.warning if status == 500 else logger.info
         log("request refused", **summary, status=status, reason=request.error)
-    return response
 
 
-async def _count_request(response: Response) -> Response:
+def _count_request(request: ApiRequest, route: Route | None, status: int, seconds: float) -> None:
     """Count a request in the metrics, by its route's pattern: clients choose the path and could invent methods."""
-    request: ApiRequest | None = _scope().get(SCOPE_KEY)
-    if request is None or isinstance(response, Forward):
-        return response
-    route = current_app.routes.get(quart.request.endpoint or "")
     method = request.method if request.method in METHODS else "other"
-    seconds = None if route is None or route.long_running else trio.current_time() - request.started_at
-    request.services.metrics.count_request(method, route.path if route else "unknown", response.status_code, seconds)
-    return response
+    duration = None if route is None or route.long_running else seconds
+    request.services.metrics.count_request(method, route.path if route else "unknown", status, duration)
 
 
 # Error handlers.

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import msgspec
 from quart.wrappers import Response
 
 from lxdnode.api import config_metadata
@@ -21,6 +22,7 @@ from lxdnode.node.settings.settings import effective
 from lxdnode.node.store.tables import View
 
 blueprint = ApiBlueprint("server", __name__, needs_project=False)
+_EXTENSIONS = msgspec.Raw(msgspec.json.encode(ADVERTISED))
 
 
 @blueprint.api_route("ANY", "/", permission=Permission.CLIENT, allow_untrusted=True)
@@ -37,7 +39,7 @@ async def show_server(request: ApiRequest) -> Response:
     # LXD renamed the authentication method along with its configuration key.
     names = {"candid": request.node.logins.server, "macaroons": request.node.settings.get("core.macaroon.endpoint")}
     info = {
-        "api_extensions": ADVERTISED,
+        "api_extensions": _EXTENSIONS,
         "api_status": "stable",
         "api_version": "1.0",
         "auth": "trusted" if request.caller.trusted else "untrusted",

@@ -6,6 +6,7 @@ Unlike hypercorn's TCPServer and HTTPStream, it reads a request body only on dem
 import http.client
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from time import time
 from typing import Any, cast
 from urllib.parse import unquote
@@ -74,6 +75,7 @@ class Protocol:
         self._pending_head = b""
         self._lookahead: Any = None  # Look-ahead event after the last body message.
         self._bodiless = False
+        self._is_body_empty = False  # Of the current request.
         self._h11 = h11_limits.Connection(h11.SERVER, HEAD_LIMIT)
 
     async def run(self) -> None:
@@ -125,7 +127,8 @@ class Protocol:
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
             await self._create_websocket(request, scope)
             return
-        if headers.get("upgrade") == "sftp" and scope["method"] == "GET" and body_length(headers) == 0:
+        self._is_body_empty = body_length(headers) == 0
+        if headers.get("upgrade") == "sftp" and scope["method"] == "GET" and self._is_body_empty:
             scope["lxdnode.upgrade"] = self._upgrade
         self._bodiless = scope["method"] == "HEAD"
         if self._client.peer.kind == "unix" and not self._bodiless:
@@ -177,9 +180,10 @@ class Protocol:
     def _scope(self, request: h11.Request) -> dict[str, Any]:
         path, _, query = bytes(request.target).partition(b"?")
         # Replace the untrusted, unused Host header with a valid one, because routing parses it.
-        sent = dict(request.headers)
+        received = [(name.lower(), value) for name, value in request.headers.raw_items()]
+        sent = dict(received)
         left_out = (b"host",) if is_cross_site(sent) else (b"host", b"origin")
-        raw = [_HOST, *(header for header in request.headers if header[0] not in left_out)]
+        raw = [_HOST, *(header for header in received if header[0] not in left_out)]
         if is_embedded(sent):
             raw.append((b"origin", b"null"))
         if offer := _LOGIN_OFFER.fullmatch(sent.get(_PROTOCOL, b"")):
@@ -222,25 +226,26 @@ class Protocol:
                 if not data:
                     return {"type": "http.disconnect"}
                 self._h11.receive_data(data)
-            elif isinstance(event, h11.Data):
-                return {"type": "http.request", "body": self._merge_chunks(event), "more_body": True}
-            elif isinstance(event, h11.EndOfMessage):
-                if self._h11.our_state is not h11.DONE:
-                    await self._take_turn()  # The body is decoded next, at a time that the client controls.
-                return {"type": "http.request", "body": b"", "more_body": False}
+            elif isinstance(event, h11.Data | h11.EndOfMessage):
+                return await self._body_message(event)
             elif event is h11.PAUSED:
                 # A pipelined request has arrived, so the client is connected. Reading on would only fill memory.
                 await trio.sleep_forever()
             else:
                 return {"type": "http.disconnect"}
 
-    def _merge_chunks(self, first: h11.Data) -> bytes:
-        """Merge the body chunks that have already been received, so that many small ones are handled as one."""
-        parts = [first.data]
-        while isinstance(event := self._next_event(), h11.Data) and len(parts) < _MAX_MERGED_CHUNKS:
+    async def _body_message(self, event: Any) -> dict[str, Any]:
+        """Return one ASGI message for the body chunks that have been received, and for the body's end if it follows."""
+        parts: list[bytes] = []
+        while isinstance(event, h11.Data) and len(parts) < _MAX_MERGED_CHUNKS:
             parts.append(event.data)
-        self._lookahead = event
-        return b"".join(parts)
+            event = self._next_event()
+        is_last = isinstance(event, h11.EndOfMessage)
+        if not is_last:
+            self._lookahead = event
+        elif self._h11.our_state is not h11.DONE:
+            await self._take_turn()  # The body is decoded next, at a time that the client controls.
+        return {"type": "http.request", "body": b"".join(parts), "more_body": not is_last}
 
     def _next_event(self) -> Any:
         try:
@@ -308,6 +313,10 @@ class Protocol:
         """Discard up to `left` bytes of unread request body, and return whether the connection can be reused."""
         if self._h11.our_state is not h11.DONE or self._h11.they_are_waiting_for_100_continue:
             return False
+        if self._is_body_empty and self._h11.their_state is h11.SEND_BODY:
+            self._h11.next_event()  # The end of the request.
+        if self._h11.their_state is h11.DONE:
+            return True
         with trio.move_on_after(DRAIN_SECONDS):
             while self._h11.their_state is h11.SEND_BODY and left > 0:
                 message = await self._receive()
@@ -327,4 +336,9 @@ def reason(code: int) -> bytes:
 
 def date() -> tuple[bytes, bytes]:
     """Return the Date header for a response."""
-    return (b"date", format_date_time(time()).encode("ascii"))
+    return _date_at(int(time()))
+
+
+@lru_cache(maxsize=1)
+def _date_at(second: int) -> tuple[bytes, bytes]:
+    return (b"date", format_date_time(second).encode("ascii"))

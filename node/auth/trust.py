@@ -6,6 +6,7 @@ identity server sees passwords.
 
 import datetime
 from collections.abc import Mapping
+from functools import lru_cache
 from types import ModuleType
 
 import msgspec
@@ -287,12 +288,18 @@ class Authenticator:
 
 def is_valid(peer: Peer) -> bool:
     """Return whether a peer's certificate is within its validity period and, in PKI mode, signed by the CA."""
-    now = datetime.datetime.now(datetime.UTC)
+    period = _validity_period(peer.certificate) if peer.signed else None
+    return period is not None and period[0] <= datetime.datetime.now(datetime.UTC) <= period[1]
+
+
+@lru_cache(maxsize=64)
+def _validity_period(der: bytes) -> tuple[datetime.datetime, datetime.datetime] | None:
+    """Return when a certificate is valid, or None if it is malformed. Cached, because every request needs it."""
     try:
-        certificate = x509.load_der_x509_certificate(peer.certificate)
-        return peer.signed and certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+        certificate = x509.load_der_x509_certificate(der)
+        return certificate.not_valid_before_utc, certificate.not_valid_after_utc
     except (ValueError, x509.InvalidVersion):  # An older version may have accepted this certificate.
-        return False
+        return None
 
 
 def check_still_trusted(caller: Caller, view: View) -> None:

@@ -14,6 +14,7 @@ import ssl
 import tempfile
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from cryptography import x509
@@ -39,7 +40,7 @@ class KeyPair:
     certificate: str
     key: str
 
-    @property
+    @cached_property
     def fingerprint(self) -> str:
         """SHA-256 fingerprint of the certificate, in hex."""
         return fingerprint_of_pem(self.certificate)
