@@ -391,23 +391,31 @@ class RaftNode:
             self._close()
 
     async def _loop(self, task_status: trio.TaskStatus[None]) -> None:
-        started = False
-        while True:
-            self._wake = trio.Event()
-            self.loop_lag.record(trio.current_time() - self._due)
+        try:
             self._step()
-            if not started and self._is_ready():
-                started = True
-                task_status.started()
-            try:
-                with trio.move_on_at(self._due):
+            await self._step_until(self._is_ready)
+            task_status.started()
+            await self._step_until(lambda: False)
+        except trio.Cancelled:
+            self._clean_shutdown = True
+            raise
+
+    async def _step_until(self, is_done: Callable[[], bool]) -> None:
+        """Run a step whenever there is input or one is due, until a condition holds."""
+        while not is_done():
+            # Moving the deadline of one scope costs a quarter as much as a scope for each step.
+            with trio.move_on_at(self._due) as timer:
+                await self._wake.wait()
+                while not timer.cancel_called:
+                    self._step()
+                    if is_done():
+                        return
+                    timer.deadline = self._due
                     await self._wake.wait()
-                # After a long stall, read the sockets before checking timeouts.
-                if trio.current_time() - self._due > LAG_THRESHOLD:
-                    await trio.lowlevel.checkpoint()
-            except trio.Cancelled:
-                self._clean_shutdown = True
-                raise
+            # After a long stall, read the sockets before checking timeouts.
+            if trio.current_time() - self._due > LAG_THRESHOLD:
+                await trio.lowlevel.checkpoint()
+            self._step()
 
     def _step_soon(self) -> None:
         """Wake the Raft loop to run a step now."""
@@ -429,8 +437,10 @@ class RaftNode:
         self._step_soon()
 
     def _step(self) -> None:
-        driver = self._driver
-        self._due = driver.step(trio.current_time())
+        driver, now = self._driver, trio.current_time()
+        self._wake = trio.Event()
+        self.loop_lag.record(now - self._due)
+        self._due = driver.step(now)
         changes, driver.applied_changes = driver.applied_changes, []
         for change in changes:
             tables = {table for table, _group, _name in change.keys} if isinstance(change, Change) else set()

@@ -330,7 +330,6 @@ class Transport:
     async def _read(self, link: _Connection, member: int, scope: trio.CancelScope) -> None:
         with link.read_scope as idle_scope:
             while messages := await link.frames.read(idle_scope):
-                idle_scope.deadline = math.inf
                 self._receive(member, messages)
         while link.scope.deadline < math.inf and await link.stream.receive_some():
             pass  # Closing with unread data could discard what was sent.

@@ -128,10 +128,10 @@ class Proposals:
     halt: HaltReasons
     waiting: dict[str, Waiter] = field(default_factory=dict)
     _queue: dict[str, _Queued] = field(default_factory=dict)
-    _logged: set[str] = field(default_factory=set)
+    _logged: dict[str, int] = field(default_factory=dict)  # The origin of each appended transaction.
     _term: int = -1
     paused: bool = False  # Set during a leadership transfer.
-    answered: bool = False  # Whether a local caller received an outcome in this step.
+    answered: set[int] = field(default_factory=set)  # Origins of the transactions applied in this step. Leader only.
 
     @property
     def own(self) -> int:
@@ -210,6 +210,8 @@ class Proposals:
             self._term = self.core.term
             self._queue.clear()
             self._logged.clear()
+        if not self.waiting:
+            return
         leader = (self.core.leader, self.core.term)
         if leader[0] is None or (leader[0] != self.own and leader[0] not in self.connected):
             return  # An unsent transaction is certainly in no log.
@@ -282,6 +284,11 @@ class Proposals:
         if transaction.id not in self._queue and transaction.id not in self._logged:
             self._queue[transaction.id] = _Queued(transaction, data, origin)
 
+    @property
+    def has_queued(self) -> bool:
+        """Whether any transaction is waiting to be appended to the log."""
+        return bool(self._queue)
+
     def take_entry(self, state: State) -> bytes | None:
         """Batch the queued transactions into the next log entry, or return None if none is ready. Leader only.
 
@@ -306,7 +313,7 @@ class Proposals:
     def _take(self, chosen: list[_Queued], level: int, members: Members | None = None) -> bytes:
         for queued in chosen:
             del self._queue[queued.transaction.id]
-            self._logged.add(queued.transaction.id)
+            self._logged[queued.transaction.id] = queued.origin
             if queued.transaction.id in self.waiting:
                 self.waiting[queued.transaction.id].proposed = True
         return pack([queued.data for queued in chosen], level, members)
@@ -381,11 +388,11 @@ class Proposals:
             waiter.notify(result)
 
     def applied(self, tx_id: str, outcome: Outcome) -> None:
-        self._logged.discard(tx_id)
+        if tx_id in self._logged:
+            self.answered.add(self._logged.pop(tx_id))
         self._queue.pop(tx_id, None)
         waiter = self.waiting.pop(tx_id, None)
         if waiter is not None:
-            self.answered = True
             waiter.notify(outcome)
 
 

@@ -9,12 +9,12 @@ import _socket
 import random
 import socket
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from functools import cache
 from typing import Any, NoReturn
 
 from pysyncobj import syncobj
-from pysyncobj.config import SERIALIZER_STATE, SyncObjConf
+from pysyncobj.config import SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
@@ -33,6 +33,8 @@ EARLY_BYTES = 16 * 1024  # Larger batches are sent to learners only once their f
 APPLY_BYTES = 64 * 1024  # Entry bytes applied per step (about 2 ms).
 MAX_INFLIGHT_BYTES = 2 * 1024 * 1024  # Maximum unacknowledged entry bytes per follower.
 LAG, STUCK = 10, 100  # Heartbeats after which a member without a committed entry is lagging, or stuck.
+
+_FOLLOWER, _LEADER = 0, 2  # States in pysyncobj.
 
 Message = dict[str, Any]
 
@@ -65,13 +67,6 @@ class _NullPoller:
         """Do nothing: the transport polls its own sockets."""
 
 
-class _NullSerializer:
-    """Stub for pysyncobj's snapshot serializer that always reports that no snapshot is being written."""
-
-    def checkSerializing(self) -> tuple[int, None]:
-        return SERIALIZER_STATE.NOT_SERIALIZING, None
-
-
 class _CallbackTransport(Transport):  # type: ignore[misc]
     """pysyncobj transport that passes outgoing messages to a callback instead of the network."""
 
@@ -94,8 +89,6 @@ def _configuration(journal: RaftLog) -> SyncObjConf:
         leaderFallbackTimeout=ELECTION_MAX,
         appendEntriesUseBatch=True,
         commandsWaitLeader=False,
-        logCompactionMinEntries=2**62,
-        logCompactionMinTime=2**62,
     )
 
 
@@ -107,6 +100,11 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         apply: Called with the index and command of each committed entry, in order. Returns False if this member cannot
             apply the entry, which is then retried on every tick.
     """
+
+    _SyncObj__raftState: int
+    _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftLastApplied: int
+    _SyncObj__raftLeader: Node | None
 
     def __init__(
         self,
@@ -133,7 +131,7 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         super().__init__(
             node_of(journal.identity.member), [], _configuration(journal), transport=_CallbackTransport(send)
         )
-        self._SyncObj__serializer = _NullSerializer()
+        self._SyncObj__serializer = None
         self._SyncObj__raftLastApplied = applied
         self.configure(journal.members)
 
@@ -141,21 +139,21 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
 
     @property
     def is_leader(self) -> bool:
-        return bool(self._isLeader())
+        return self._SyncObj__raftState == _LEADER
 
     @property
     def leader(self) -> int | None:
         """ID of the current term's leader, or None if no leader was heard from recently."""
-        node = self._getLeader()
+        node = self._SyncObj__raftLeader
         return node.id if node is not None else None
 
     @property
     def term(self) -> int:
-        return int(self.raftCurrentTerm)
+        return self._SyncObj__raftCurrentTerm
 
     @property
     def applied(self) -> int:
-        return int(self.raftLastApplied)
+        return self._SyncObj__raftLastApplied
 
     @property
     def commit(self) -> int:
@@ -228,8 +226,8 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
 
     def propose(self, command: bytes) -> None:
         """Append an entry to the in-memory Raft log; the next sync persists it. Leader only."""
-        self._applyCommand(command, None)
-        self._checkCommandsToApply()
+        assert self.is_leader
+        self._journal.add(command, self._journal.last + 1, self.term)
 
     def adopt_term(self, term: int) -> None:
         """Become a follower in a newer term without voting in it.
@@ -241,7 +239,7 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
 
     def step_down(self) -> None:
         """Step down as leader, for example because this member is no longer a voter."""
-        self._SyncObj__setState(0)
+        self._SyncObj__setState(_FOLLOWER)
         self._SyncObj__raftLeader = None
 
     def forget_leader(self) -> None:
@@ -341,7 +339,15 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
     def _SyncObj__raftCommitIndex(self, index: int) -> None:
         """Ignore pysyncobj's updates to the commit index."""
 
+    def _checkCommandsToApply(self) -> None:
+        """Do nothing: `propose` does not use pysyncobj's command queue."""
+
+    def _SyncObj__tryLogCompaction(self) -> None:
+        """Do nothing: `SnapshotManager` compacts the log."""
+
     def _SyncObj__applyLogEntries(self) -> bool:
+        if self.applied == self._journal.last:
+            return False
         if self.is_leader:
             self._advance_commit()
         size, end = 0, min(self.commit, max(self.applied + 256, self._initial_commit))
@@ -375,16 +381,21 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         self._commits.append((self.term, self.commit))
         self._send_appends(heartbeat=True)
 
-    def send_appends(self, *, defer_commit: bool) -> None:
+    def send_appends(self, *, commit_to: Container[int] | None = None) -> bool:
         """Send new Raft log entries and the commit index to the members that lack them. Leader only.
 
-        Voters also receive the latest round number, which they echo to confirm linearizable reads. With `defer_commit`,
-        no message is sent just to update the commit index.
-        """
-        self._send_appends(heartbeat=False, defer_commit=defer_commit)
+        Voters also receive the latest round number, which they echo to confirm linearizable reads.
 
-    def _send_appends(self, *, heartbeat: bool, defer_commit: bool = False) -> None:
-        voters = self._SyncObj__otherNodes
+        Args:
+            commit_to: If given, only these members get a message just to update the commit index.
+
+        Returns:
+            Whether such a message to another member was left out.
+        """
+        return self._send_appends(heartbeat=False, commit_to=commit_to)
+
+    def _send_appends(self, *, heartbeat: bool, commit_to: Container[int] | None = None) -> bool:
+        voters, is_deferred = self._SyncObj__otherNodes, False
         for node in voters | self._SyncObj__readonlyNodes:
             if node not in self._SyncObj__connectedNodes:
                 continue
@@ -392,19 +403,21 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
             last_sent = self._last_sent.get(node.id)
             wants_reply = heartbeat or last_sent is None or last_sent[1] != progress[1]
             sent = self._send_entries(node.id, wants_reply)
-            if defer_commit and not sent and not wants_reply:
+            if not sent and not wants_reply and commit_to is not None and node.id not in commit_to:
+                is_deferred |= last_sent != progress
                 continue
             if not sent and (heartbeat or last_sent != progress):
                 self._send_append(node.id, [], wants_reply)
             self._last_sent[node.id] = progress
+        return is_deferred
 
     def _send_entries(self, member: int, wants_reply: bool) -> bool:
-        flight = self._inflight.setdefault(member, deque())
         sent = False
-        while self._journal.base < self.next_index(member) <= self._journal.last:
+        while self._journal.base < (start := self.next_index(member)) <= self._journal.last:
+            flight = self._inflight.setdefault(member, deque())
             if sum(size for _, size in flight) >= MAX_INFLIGHT_BYTES:
                 break
-            entries, size = self._batch(self.next_index(member))
+            entries, size = self._batch(start)
             if size > EARLY_BYTES and entries[0][1] > self.commit and member not in self._journal.members.voters:
                 break
             self._send_append(member, entries, wants_reply)

@@ -30,6 +30,7 @@ from lxdnode.raft.storage.snapshot_file import SnapshotHeader
 
 LAG_THRESHOLD = 0.2  # If a step runs this many seconds late, peer timeouts are extended by the delay.
 GRACE = 1.0  # Seconds to wait for peer connections (e.g. at startup) before reporting loss of quorum.
+COMMIT_DELAY = 0.001  # Seconds for which a commit index that no client waits for may wait for the next entry.
 IDLE_COMMIT = 1.0  # Seconds before a new commit index is written to disk on its own.
 DISK_RETRY = 1.0
 STANDALONE_STEP = 1.0  # Seconds between the steps of an idle leader that has nobody to send heartbeats to.
@@ -116,6 +117,7 @@ class RawNode:
         self.links_awaited_since = self._now = self._due = self._synced_at = now
         self._syncing: Batch | None = STARTUP_SYNC
         self._retry_sync_at = float("inf")
+        self._send_commit_at: float | None = None  # When the members that lack the commit index must get it.
         self._handlers = self._build_handlers()
         self._write(STARTUP_SYNC)
         if self.journal.members.voters == (own,):
@@ -141,7 +143,7 @@ class RawNode:
         self._compensate_for_lag(now)
         self.removals.advance(now - self._now)
         self._now = now
-        self.proposals.answered = False
+        self.proposals.answered.clear()
         self._journal_worker.collect()
         self._snapshot_worker.collect()
         while self.inbox:
@@ -156,10 +158,7 @@ class RawNode:
                 self._greet(member)
         self._propose(now)
         self.reads.step(now)
-        if self.core.is_leader:
-            # A client that just got a result may write again at once. The commit index is then sent with that write, or
-            # otherwise in the next step.
-            self.core.send_appends(defer_commit=self.proposals.answered)
+        self._replicate(now)
         self.guard.acknowledge()
         self.archive.step(now)
         self.snapshots.step(now, self.connected)
@@ -167,6 +166,19 @@ class RawNode:
         self._sync(now)
         self._due = self._next_step(now)
         return self._due
+
+    def _replicate(self, now: float) -> None:
+        """Send new entries to all members, and a new commit index first only to those whose clients wait for it.
+
+        Such a client may write again at once. The other members then get the commit index with that write.
+        """
+        if self.proposals.answered and self._send_commit_at is None:
+            self._send_commit_at = now + COMMIT_DELAY
+        may_defer = self._send_commit_at is not None and now < self._send_commit_at
+        if not (
+            self.core.is_leader and self.core.send_appends(commit_to=self.proposals.answered if may_defer else None)
+        ):
+            self._send_commit_at = None
 
     def _compensate_for_lag(self, now: float) -> None:
         lag = now - self._due
@@ -183,8 +195,8 @@ class RawNode:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
         if self.core.is_leader and not self.has_peers:
             due = min(now + STANDALONE_STEP, self._retry_sync_at)
-        if self.proposals.answered and self.connected:  # The commit index has not been sent yet.
-            due = now
+        if self._send_commit_at is not None:
+            due = min(due, self._send_commit_at)
         if (
             self.proposals.waiting
             or self.reads.pending
@@ -257,7 +269,9 @@ class RawNode:
             self.proposals.fail_unproposed(Unreachable(self.unreachable_voters))
         self.proposals.step(now, self.state)
         self.proposals.paused = self.election.poll_transfer(now)
-        if self.core.is_leader and self._can_append and (self._syncing is None or not self.core.is_sole_voter):
+        if not self.proposals.has_queued or not self.core.is_leader:
+            return
+        if self._can_append and (self._syncing is None or not self.core.is_sole_voter):
             command = self.proposals.take_entry(self.state)
             if command is not None:
                 self.core.propose(command)
@@ -297,10 +311,9 @@ class RawNode:
             if self.disk_full or len(self._outbox) > 1000:
                 self._outbox.clear()  # This may take long, and all messages are resent anyway.
             return
-        removal_notices = [
-            (member, {"type": "removed", "term": self.core.term}) for member in self.removals.take_removal_notices()
-        ]
-        outbox, self._outbox = self._outbox + removal_notices, []
+        outbox, self._outbox = self._outbox, []
+        for member in self.removals.take_removal_notices():
+            outbox.append((member, {"type": "removed", "term": self.core.term}))
         for member, message in outbox:
             if member in self.connected:
                 self._deliver(member, message)
@@ -378,6 +391,8 @@ class RawNode:
         """
         voters = self.journal.members.voters
         if self.identity.member not in voters and self.core.leader in self.connected and not self.halt.removed:
+            return ()
+        if not self.halt.removed and len(self.connected.intersection(voters)) >= self.journal.members.quorum:
             return ()
         reached = {self.identity.member} if self.halt.removed else {self.identity.member, *self.connected}
         unreachable = tuple(member for member in voters if member not in reached)

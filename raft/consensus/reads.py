@@ -88,6 +88,8 @@ class ReadBarriers:
     def step(self, now: float) -> None:
         if self._core.term != self._term:
             self._term, self._requests, self._acked_rounds = self._core.term, [], {}
+        if not (self._new or self._pending or self._requests or self._confirmed):
+            return
         self._send_request(now)
         self._send_responses()
         ready = [done for index, done in self._confirmed if index <= self._core.applied]

@@ -65,7 +65,8 @@ class State(msgspec.Struct, frozen=True):
     answers: ResultTable = msgspec.field(default_factory=ResultTable)
 
     def get(self, table: str, group: str, name: str) -> RawRecord | None:
-        return self.group(table, group).get(name)
+        documents = self._group(table, group)
+        return documents.documents.get(name) if documents else None
 
     def group(self, table: str, group: str) -> Map[str, RawRecord]:
         """Return all records in a group by name, or an empty map if the group does not exist."""

@@ -1,10 +1,12 @@
 """The commit rule: an entry of the leader's term must be durable on a majority (Raft paper 5.3, 5.4.2)."""
 
+from collections import Counter
 from collections.abc import Callable, Collection
 
 import pytest
 
-from lxdnode.raft.consensus.raw_node import DISK_RETRY, IDLE_COMMIT, MAX_UNCOMMITTED
+from lxdnode.raft.consensus.pysyncobj_adapter import Message
+from lxdnode.raft.consensus.raw_node import COMMIT_DELAY, DISK_RETRY, IDLE_COMMIT, MAX_UNCOMMITTED
 from tests.harness.raft.actors import Member
 from tests.harness.raft.scripted_peers import ScriptedMember
 from tests.harness.raft.simulation import InvariantViolation, Simulation
@@ -151,3 +153,23 @@ def test_startup_on_full_disk_rewrites_log_despite_cache_eviction() -> None:
     acknowledged = standalone.driver.state.get("t", "", "n")
     standalone.lose_power()
     assert standalone.driver.state.get("t", "", "n") == acknowledged
+
+
+def test_commit_index_goes_at_once_only_to_the_member_that_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = Simulation(seed=1)
+    leader = world.bootstrap_with_leader(3)
+    origin, other = (member for member in world.members.values() if member is not leader)
+    world.delay = (0.0001, 0.0001)
+    world.run(1)
+    updates: Counter[int] = Counter()
+    transmit = world.transmit
+
+    def count(sender: int, to: int, message: Message) -> None:
+        updates[to] += message["type"] == "append_entries" and not message["entries"] and not message["asks"]
+        transmit(sender, to, message)
+
+    monkeypatch.setattr(world, "transmit", count)
+    for _ in range(10):
+        world.commit(origin.number, increment_counter(origin.running.state, origin.number, "x"))
+    assert (updates[origin.number], updates[other.number]) == (10, 0)
+    assert world.run(3 * COMMIT_DELAY, lambda: other.running.state.index == origin.running.state.index)
