@@ -22,6 +22,8 @@ ONLINE, OFFLINE, BLOCKED, EVACUATED = "Online", "Offline", "Blocked", "Evacuated
 DATABASE_ROLES = DATABASE_LEADER, DATABASE, DATABASE_STANDBY = "database-leader", "database", "database-standby"
 _REPORT_INTERVAL = 2.0
 """Seconds between readings of the available memory, which is sent with the heartbeats."""
+_MEMORY_TOLERANCE = 1 / 256
+"""Share of the total by which the available memory may change unreported. Each new report goes to all members."""
 REACHABLE_WITHIN = 2.0
 """A member counts as reachable if its last heartbeat was within this many seconds."""
 
@@ -38,8 +40,13 @@ class Members:
 
     async def send_reports(self, raft: RaftNode) -> None:
         """Keep the report that is sent with this member's heartbeats current, until cancelled."""
+        reported = Memory()
         while True:
-            raft.report(local_report(stopping=self._is_stopping, lacks_lease=self.lacks_lease))
+            memory = _read_memory()
+            change = abs(memory.memory_available - reported.memory_available)
+            if memory.memory_total != reported.memory_total or change > memory.memory_total * _MEMORY_TOLERANCE:
+                reported = memory
+            raft.report(local_report(reported, stopping=self._is_stopping, lacks_lease=self.lacks_lease))
             await trio.sleep(_REPORT_INTERVAL)
 
     def announce_shutdown(self) -> None:
@@ -147,10 +154,13 @@ _flags_decoder = msgspec.msgpack.Decoder(_Flags)
 _memory_decoder = msgspec.msgpack.Decoder(Memory)
 
 
-def local_report(*, stopping: bool = False, lacks_lease: bool = False) -> bytes:
+def _read_memory() -> Memory:
+    return Memory(host_memory.usable(), host_memory.available())
+
+
+def local_report(memory: Memory | None = None, *, stopping: bool = False, lacks_lease: bool = False) -> bytes:
     """Return what this member sends with its heartbeats: its version, its memory and the given flags."""
-    memory = Memory(host_memory.usable(), host_memory.available())
-    parts = DaemonVersion(VERSION, SCHEMA_VERSION), memory, _Flags(stopping, lacks_lease)
+    parts = DaemonVersion(VERSION, SCHEMA_VERSION), memory or _read_memory(), _Flags(stopping, lacks_lease)
     return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})
 
 

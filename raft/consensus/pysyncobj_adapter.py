@@ -26,6 +26,7 @@ from lxdnode.raft.storage.log import LogEntry, RaftLog
 socket.inet_ntop = _socket.inet_ntop
 
 HEARTBEAT = 0.1
+LEARNER_HEARTBEATS = 3  # Learners get every third heartbeat. Two of these periods must fit into ELECTION_MIN.
 ELECTION_MIN, ELECTION_MAX = 0.7, 1.2
 
 MESSAGE_BYTES = 256 * 1024  # Entry bytes per AppendEntries message. A single entry may be larger.
@@ -127,6 +128,7 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         self._commits = deque([(-1, 0)] * STUCK, maxlen=STUCK)  # (term, commit index) at recent heartbeats.
         self.needs_snapshot: set[int] = set()
         self.round = 0
+        self._heartbeats = 0
         _Clock.now = now
         super().__init__(
             node_of(journal.identity.member), [], _configuration(journal), transport=_CallbackTransport(send)
@@ -376,9 +378,10 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
             journal.commit = index
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """Send a heartbeat to every connected member."""
+        """Send a heartbeat to the connected voters, and less often to the learners, which start no elections."""
         self._SyncObj__newAppendEntriesTime = _Clock.now + HEARTBEAT
         self._commits.append((self.term, self.commit))
+        self._heartbeats += 1
         self._send_appends(heartbeat=True)
 
     def send_appends(self, *, commit_to: Container[int] | None = None) -> bool:
@@ -401,12 +404,13 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
                 continue
             progress = (self.commit, self.round if node in voters else 0)  # Only voters confirm reads.
             last_sent = self._last_sent.get(node.id)
-            wants_reply = heartbeat or last_sent is None or last_sent[1] != progress[1]
+            is_due = heartbeat and (node in voters or self._heartbeats % LEARNER_HEARTBEATS == 0)
+            wants_reply = is_due or last_sent is None or last_sent[1] != progress[1]
             sent = self._send_entries(node.id, wants_reply)
             if not sent and not wants_reply and commit_to is not None and node.id not in commit_to:
                 is_deferred |= last_sent != progress
                 continue
-            if not sent and (heartbeat or last_sent != progress):
+            if not sent and (is_due or last_sent != progress):
                 self._send_append(node.id, [], wants_reply)
             self._last_sent[node.id] = progress
         return is_deferred
