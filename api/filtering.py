@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 import msgspec
 import re2
-import trio
 
 from lxdnode.node.errors import Invalid
+from lxdnode.node.trio_util import take_turn
 
 MAX_CHARACTERS, MAX_CLAUSES = 4096, 32
 """Limits on the size of a filter. They keep filters cheap, since untrusted clients can filter public images."""
@@ -61,7 +61,7 @@ async def apply_filter(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
         if matches(data):
             matching.append(obj)
         if time.perf_counter() - started > _SLICE:
-            await trio.lowlevel.checkpoint()
+            await take_turn()
             started = time.perf_counter()
     return matching
 

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-import trio
 
 from lxdnode.api.types.backups import Backup, LegacyBackup
 from lxdnode.api.types.instances import Container, Snapshot
@@ -27,9 +26,8 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
+from lxdnode.node.trio_util import Sliced
 
-_SLICE = 500
-"""Number of containers to render before yielding to the event loop."""
 _encoder = msgspec.json.Encoder()
 _Key = tuple[int, ...]
 
@@ -84,11 +82,9 @@ class ContainerJsonCache:
     ) -> msgspec.Raw:
         """Return a JSON array of containers. `more` returns extra fields for a container ID."""
         parts = []
-        for number, id in enumerate(ids, 1):
+        async for id in Sliced(ids):
             text = self.render(view, id, live_state)
             parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
-            if number % _SLICE == 0:
-                await trio.lowlevel.checkpoint()
         return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
 

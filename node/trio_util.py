@@ -1,14 +1,19 @@
-"""trio helpers for racing tasks, unwrapping exception groups and wrapping streams."""
+"""trio helpers for racing tasks, slicing long loops, unwrapping exception groups and wrapping streams."""
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
+from typing import Generic, Self, TypeVar
 
 import trio
+import trio.lowlevel
 
 from lxdnode.node.errors import first_exception
 
 T = TypeVar("T")
+
+SLICE_SIZE = 100
+"""Number of items that a `Sliced` loop processes before it yields to the event loop."""
+_turns = trio.lowlevel.RunVar[trio.Lock | None]("turns", default=None)
 
 
 @contextmanager
@@ -35,6 +40,38 @@ async def run_until(function: Callable[[], Awaitable[T]], *ends: Callable[[], Aw
             results.append(await function())
             nursery.cancel_scope.cancel()
     return results[0] if results else None
+
+
+async def take_turn() -> None:
+    """Yield to the event loop between two slices of a long computation.
+
+    Of all tasks that wait here, one continues per pass of the event loop. After plain checkpoints they would all run in
+    each pass, and Raft, which needs several passes to answer a message, would wait for the sum of their slices.
+    """
+    if (turns := _turns.get()) is None:
+        _turns.set(turns := trio.Lock())
+    async with turns:
+        pass
+
+
+class Sliced(Generic[T]):
+    """Asynchronous iterator over `items` that calls `take_turn` after every `SLICE_SIZE` of them."""
+
+    def __init__(self, items: Iterable[T]) -> None:
+        self._items = iter(items)
+        self._count = 0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        self._count += 1
+        if self._count % SLICE_SIZE == 0:
+            await take_turn()
+        try:
+            return next(self._items)
+        except StopIteration:
+            raise StopAsyncIteration from None
 
 
 class StreamWrapper(trio.abc.Stream):

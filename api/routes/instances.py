@@ -42,6 +42,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("instances", __name__)
 
@@ -58,11 +59,12 @@ async def list_containers(request: ApiRequest) -> Response:
     """
     view = await request.view()
     containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
-    entries = sorted(
+    entries = [
         (container.name, container.project, id)
-        for id, container in containers
+        async for id, container in Sliced(containers)
         if request.caller.may_access(container.project)
-    )
+    ]
+    entries.sort()
     live_state = _live_state(request, request.node.members.reachable())
     if not _includes_containers(request.query.get("instance-type", "")):
         entries = []
@@ -72,7 +74,8 @@ async def list_containers(request: ApiRequest) -> Response:
             text, ((entry, render_container(view, expand(view, entry[2]), live_state)) for entry in entries)
         )
     if not request.recursion:
-        return sync([with_project(f"{request.instances_url}/{quote(name)}", project) for name, project, _ in entries])
+        url = request.instances_url
+        return sync([with_project(f"{url}/{quote(name)}", project) async for name, project, _ in Sliced(entries)])
     ids = [id for _, _, id in entries]
     if request.query["recursion"] == "2":
         return sync(await _render_full(request, view, ids))
@@ -95,20 +98,22 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgsp
 
     Containers on a member that does not respond have status Error and a null state.
     """
-    members = {id: container.member for id in ids if (container := view.get(CONTAINERS, id))}
+    containers = {id: container async for id in Sliced(ids) if (container := view.get(CONTAINERS, id))}
+    members = {container.member for container in containers.values()}
     project = None if request.all_projects else request.project
     member_states = await states.states_by_member(
-        request.node, request.services.containers.runner, view, set(members.values()), project
+        request.node, request.services.containers.runner, view, members, project
     )
 
     def more(id: str) -> dict[str, Any]:
-        return {"state": member_states.get(members[id], {}).get(id)} | _snapshots_and_backups(request, view, id)
+        state = member_states.get(containers[id].member, {}).get(id)
+        return {"state": state} | _snapshots_and_backups(request, view, id, containers[id].name)
 
     return await _rendered.render_all(view, ids, _live_state(request, member_states), more)
 
 
-def _snapshots_and_backups(request: ApiRequest, view: View, id: str) -> dict[str, Any]:
-    name, legacy = expand(view, id).name, request.is_legacy
+def _snapshots_and_backups(request: ApiRequest, view: View, id: str, name: str) -> dict[str, Any]:
+    legacy = request.is_legacy
     return {
         "snapshots": [render_snapshot(view, id, one, legacy=legacy) for _, one in snapshot_db.list_snapshots(view, id)],
         "backups": [render_backup(name, one, legacy=legacy) for _, one in backup_db.list_backups(view, id)],
@@ -287,7 +292,8 @@ async def show_container(request: ApiRequest) -> Response:
     state = None
     if instance.container.member in live_state.members:
         state = await states.read(request.services.containers.runner, await find_local_container(request))
-    full = msgspec.structs.asdict(rendered) | {"state": state} | _snapshots_and_backups(request, view, instance.id)
+    full = msgspec.structs.asdict(rendered) | {"state": state}
+    full |= _snapshots_and_backups(request, view, instance.id, instance.name)
     return sync(full, etag=_etag(instance))
 
 

@@ -98,7 +98,7 @@ async def create_network(request: ApiRequest) -> Response:
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
     view, name = await request.view(), _name(request)
-    used = used_by.containers(view, name)
+    used = (await used_by.by_network(view)).get(name, [])
     if network_db.find_id(view, name) is not None:
         target = request.target(view)
         record = view.get_by_name(NETWORKS, name)[1]
@@ -166,7 +166,7 @@ async def list_leases(request: ApiRequest) -> Response:
     await request.view()
     networks = request.services.networks
     if request.caller.member is not None:
-        return sync(networks.leases(_name(request), request.project))
+        return sync(await networks.leases(_name(request), request.project))
     return sync(await networks.cluster_leases(_name(request), request.project))
 
 

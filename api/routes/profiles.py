@@ -18,6 +18,7 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
 from lxdnode.node.projects.records import PROFILES_FEATURE, container_url, profile_url
 from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("profiles", __name__)
 
@@ -32,6 +33,7 @@ async def list_profiles(request: ApiRequest) -> Response:
     view = await request.view()
     records = list(view.in_project(PROFILES, _project(request)))
     if request.recursion:
+        await take_turn()  # The users of each may be all containers.
         return sync([_render(request, view, id, record) for id, record in records])
     return sync([profile_url(record.project, record.name) for _id, record in records])
 

@@ -16,6 +16,7 @@ from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
 from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("projects", __name__, needs_project=False)
 
@@ -139,6 +140,7 @@ async def show_project_state(request: ApiRequest) -> Response:
     """Get the limits of a project, and how much of each is allocated."""
     view = await request.view()
     record = get_project(view, request.arguments["name"])
+    await take_turn()
     maximums = limits.configured(record)
     resources = {
         limit.removeprefix("limits."): ProjectResource(maximums.get(limit, -1), usage)

@@ -16,6 +16,7 @@ from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.records import POOLS, custom_volume_url
 from lxdnode.node.storage.records import Pool as Record
 from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("storage_pools", __name__)
 
@@ -30,6 +31,7 @@ async def list_pools(request: ApiRequest) -> Response:
         ((id, record) for id, record in view.all(POOLS) if record.phase != "deleting"), key=lambda item: item[1].name
     )
     if request.recursion:
+        await take_turn()  # The users of each may be all containers.
         return sync([_render(request, view, id, record, None) for id, record in pools])
     return sync([_url(record.name) for _id, record in pools])
 

@@ -39,6 +39,7 @@ from lxdnode.node.storage.records import POOLS, Pool, to_driver_volume, volume_p
 from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import CopyTarget
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("storage_volumes", __name__)
 
@@ -53,7 +54,7 @@ blueprint = ApiBlueprint("storage_volumes", __name__)
 async def list_volumes(request: ApiRequest) -> Response:
     """List a pool's volumes on all members, as URLs or, with `recursion`, as objects. `filter` restricts the list."""
     view = await request.view()
-    return await _list(request, _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"])))
+    return await _list(request, await _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"])))
 
 
 @blueprint.api_route(
@@ -67,7 +68,7 @@ async def list_volumes_of_type(request: ApiRequest) -> Response:
     """List a pool's volumes of one type on all members."""
     kind = volumes_db.check_type(request.arguments["type"])
     view = await request.view()
-    volumes = _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"]))
+    volumes = await _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"]))
     return await _list(request, [volume for volume in volumes if volume.type == kind])
 
 
@@ -93,7 +94,7 @@ async def list_volumes_of_all_pools(request: ApiRequest) -> Response:
     volumes: list[Volume] = [
         PoolVolume(**msgspec.structs.asdict(volume), pool=pool.name)
         for id, pool in view.in_project(POOLS, DEFAULT_PROJECT)
-        for volume in _all(request, view, id, pool)
+        async for volume in Sliced(await _all(request, view, id, pool))
         if kind in ("", volume.type)
     ]
     return await _list(request, volumes)
@@ -479,14 +480,14 @@ def _is_accessible(request: ApiRequest, view: View, volume: Record) -> bool:
     return request.caller.is_admin or any(map(request.caller.may_access, owners))
 
 
-def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:
+async def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:
     """Render the requested projects' volumes and snapshots in a pool, sorted by type, name and member."""
-    volumes = list(volumes_db.root_volumes(view, pool.name))
+    volumes = [volume async for volume in Sliced(volumes_db.root_volumes(view, pool.name))]
     for id, _volume in volumes_db.all_volumes(view, pool_id):
         volumes += snapshots_db.volume_with_snapshots(view, pool_id, id)
     rendered = [
         _render(request, view, pool.name, volume)
-        for volume in volumes
+        async for volume in Sliced(volumes)
         if (_is_accessible if request.all_projects else _is_visible)(request, view, volume)
     ]
     return sorted(rendered, key=lambda volume: (volume.type, volume.name, volume.location, volume.project))
@@ -511,7 +512,7 @@ async def _list(request: ApiRequest, volumes: list[Volume]) -> Response:
         volumes = await apply_filter(text, ((volume, volume) for volume in volumes))
     if request.recursion:
         return sync(volumes)
-    return sync([_listed_url(request, volume) for volume in volumes])
+    return sync([_listed_url(request, volume) async for volume in Sliced(volumes)])
 
 
 def _listed_url(request: ApiRequest, volume: Volume) -> str:

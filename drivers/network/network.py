@@ -63,7 +63,7 @@ class Network:
         await firewall.apply(self.name, self.effective_config, self.policy)
         if dnsmasq.is_needed(self.effective_config):
             await dnsmasq.ensure(self.name, self.directory, self.effective_config)
-            self.write_hosts(hosts)
+            await trio.to_thread.run_sync(self.write_hosts, hosts)
         else:
             await dnsmasq.stop(self.directory)
 
@@ -153,7 +153,7 @@ class Network:
             raise DriverError(f"interface '{self.name}' already exists on this host and is not a managed network")
 
     def write_hosts(self, hosts: Iterable[StaticLease], before: Iterable[StaticLease] | None = None) -> None:
-        """Replace the network's static leases, `before` if they are known, with `hosts`, if it has a dnsmasq."""
+        """Replace the static leases, `before` if they are known, with `hosts`, if the network has a dnsmasq. Blocks."""
         if dnsmasq.is_needed(self.effective_config):
             dnsmasq.write_hosts(self.directory, self.effective_config, hosts, before)
 

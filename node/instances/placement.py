@@ -14,7 +14,16 @@ from lxdnode.drivers.config import parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, Config, Container, Devices, Expanded
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    KIND,
+    SNAPSHOTS,
+    ChangedContainers,
+    Config,
+    Container,
+    Devices,
+    Expanded,
+)
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
@@ -101,6 +110,40 @@ class Launches:
         ]
 
 
+class _Usage:
+    """Totals of the recorded containers, which are updated from the changed ones so that a choice scans nothing.
+
+    Attributes:
+        counts: Number of containers and snapshots, by member ID.
+        limits: Number of containers, by member ID and `limits.memory`.
+    """
+
+    def __init__(self) -> None:
+        self.counts = Counter[int]()
+        self.limits = Counter[tuple[int, str]]()
+        self._changed = ChangedContainers()
+        self._counted: dict[str, tuple[int, str, int]] = {}
+        """(member ID, `limits.memory`, number of snapshots) by container ID."""
+
+    def update(self, log: RaftNode) -> None:
+        """Bring the totals up to the latest database state."""
+        view = View(log.state)
+        for id in self._changed.take(log, self._counted):
+            if id in self._counted:
+                self._add(-1, *self._counted.pop(id))
+            if container := view.get(CONTAINERS, id):
+                snapshots = len(view.raw_records(SNAPSHOTS.name, id))
+                self._counted[id] = container.member, _limit_of(view, container), snapshots
+                self._add(1, *self._counted[id])
+
+    def _add(self, sign: int, member: int, limit: str, snapshots: int) -> None:
+        self.counts[member] += sign * (1 + snapshots)
+        self.limits[member, limit] += sign
+
+
+_usage = _Usage()
+
+
 def choose_member(
     view: View,
     node: Node,
@@ -152,7 +195,7 @@ def choose_member(
     if not candidates:
         raise NoMemberFits(reasons)
     candidates = sorted(node.members.reachable().intersection(candidates)) or candidates
-    return candidates[0] if len(candidates) == 1 else _least_loaded(view, workload, candidates, memory, planned)
+    return candidates[0] if len(candidates) == 1 else _least_loaded(view, node, workload, candidates, planned)
 
 
 def resolve_target(view: View, node: Node, workload: Workload, target: str, exclude: Collection[int] = ()) -> int:
@@ -259,27 +302,20 @@ def _lacks_memory(workload: Workload, memory: Memory | None) -> str:
 
 
 def _least_loaded(
-    view: View,
-    workload: Workload,
-    candidates: list[int],
-    memory: Mapping[int, Memory],
-    planned: Iterable[tuple[int, Workload]],
+    view: View, node: Node, workload: Workload, candidates: list[int], planned: Iterable[tuple[int, Workload]]
 ) -> int:
     """Return the ID of the candidate that ranks first, as described in `choose_member`."""
-    containers = [container for _id, container in view.all(CONTAINERS)]
-    limits = [(number, other.config.get(_LIMIT, "")) for number, other in planned]
-    limits += [(container.member, _limit_of(view, container)) for container in containers]
-    counts = Counter(number for number, _limit in limits)
-    for id in view.state.groups(SNAPSHOTS.name):
-        if container := view.get(CONTAINERS, id):
-            counts[container.member] += len(view.raw_records(SNAPSHOTS.name, id))
+    _usage.update(node.log)
+    memory, planned = node.members.memory(), list(planned)
+    limits = _usage.limits + Counter((number, other.config.get(_LIMIT, "")) for number, other in planned)
+    counts = _usage.counts + Counter(number for number, _other in planned)
     uncommitted = Counter[int]()
     # Members that run an older release report no memory, and could not be compared.
     if workload.config.get(_LIMIT) and memory.keys() >= set(candidates):
         uncommitted.update({number: memory[number].memory_total for number in candidates})
-        for number, limit in limits:
+        for (number, limit), count in limits.items():
             if number in uncommitted:
-                uncommitted[number] -= _limit_bytes(limit, memory[number])
+                uncommitted[number] -= count * _limit_bytes(limit, memory[number])
 
     volumes = Counter(number for _disk, holders in _attached_volumes(view, workload) for number in holders)
 

@@ -21,6 +21,7 @@ from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
+from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 _APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0  # The path is kept from the first release.
@@ -126,7 +127,7 @@ class ProfileChanges:
         updates = self._start_updates(profile, record) if is_new else {}
         size = _root_size(record)
         is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
-        for id, container in containers_using(view, profile):
+        async for id, container in Sliced(containers_using(view, profile)):
             if container.member != self._node.member:
                 continue
             try:

@@ -3,7 +3,7 @@
 A container's configuration and its runtime status are separate records. `expand` combines them with its profiles.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -16,6 +16,7 @@ from lxdnode.node.networks.records import find_network
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
+from lxdnode.raft.node import RaftNode
 
 Phase = Literal["pending", "created", "moving", "deleting"]
 """Lifecycle phase of a container, snapshot or backup.
@@ -280,12 +281,54 @@ def overlay(
     return expanded | dict(config), expanded_devices | {name: dict(entry) for name, entry in devices.items()}
 
 
-def pause_between_scans(view: View, minimum: float) -> float:
-    """Return the seconds that a background task pauses after it has scanned all containers.
+def pause_between_scans(count: int, minimum: float) -> float:
+    """Return the seconds that a background task pauses after it has scanned `count` containers.
 
     The pause grows by a millisecond per container, so that the task's share of the CPU stays the same.
     """
-    return max(minimum, len(view.raw_records(CONTAINERS.name, "")) / 1000)
+    return max(minimum, count / 1000)
+
+
+class ChangedContainers:
+    """Tracks which containers have changed, for one reader that keeps data derived from their records.
+
+    A container changes with its own records, snapshots, backups and profiles.
+
+    Args:
+        shared_tables: Names of further tables. A write to one of them changes all containers.
+    """
+
+    def __init__(self, *shared_tables: str) -> None:
+        self._shared_tables = shared_tables
+        self._log: RaftNode | None = None
+        self._index = 0
+        self._pending: set[str] = set()
+
+    def take(self, log: RaftNode, known: Iterable[str]) -> Iterator[str]:
+        """Return the IDs of the containers that were created, changed or deleted since the previous call.
+
+        An ID counts as handled when the next one is requested, so an interrupted loop loses nothing.
+
+        Args:
+            known: The IDs for which the reader has data. If changes were missed, these and all others are returned.
+        """
+        view, changes = View(log.state), log.changes_since(self._index) if log is self._log else None
+        keys = {key for change in changes or () for key in change.keys}
+        if changes is None or any(table in self._shared_tables for table, _group, _name in keys):
+            self._pending.update(known, view.raw_records(CONTAINERS.name, ""))
+        for table, group, name in keys:
+            if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name):
+                self._pending.add(group or name)
+            elif table == PROFILES.name:
+                users = (user.partition(":") for user in view.users(PROFILES.reference(name)))
+                self._pending.update(id for kind, _, id in users if kind == KIND)
+        self._log, self._index = log, view.state.index
+        return self._drain()
+
+    def _drain(self) -> Iterator[str]:
+        for id in list(self._pending):
+            yield id
+            self._pending.discard(id)
 
 
 def displayed_state(instance: Expanded, state: str) -> str:

@@ -37,6 +37,7 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import qualify, split_qualified, with_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -142,8 +143,9 @@ class Networks(ResourceReconciler[Network]):
         """Update the static DHCP leases whenever containers or profiles change, until cancelled."""
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
+                changes.discard_pending()  # One pass covers them all.
                 await self._write_hosts()
-                await trio.sleep(pause_between_scans(self._node.store.view(), _MIN_LEASE_WRITE_INTERVAL))
+                await trio.sleep(pause_between_scans(sum(map(len, self._hosts.values())), _MIN_LEASE_WRITE_INTERVAL))
 
     async def write_static_leases(self, container: Expanded) -> None:
         """Ensure that a local container's static DHCP leases are written, before it requests an address."""
@@ -164,7 +166,7 @@ class Networks(ResourceReconciler[Network]):
             if hosts == before:
                 continue
             try:
-                bridge.write_hosts(hosts, before)
+                await trio.to_thread.run_sync(bridge.write_hosts, hosts, before)
                 removed = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
                 if stale := removed | self._displaced(bridge, hosts):
                     await bridge.release_leases(stale)
@@ -267,7 +269,7 @@ class Networks(ResourceReconciler[Network]):
 
     async def cluster_leases(self, name: str, project: str) -> list[dict[str, str]]:
         """Return a project's DHCP leases as `leases` does, followed by the dynamic ones of other reachable members."""
-        local, view = self.leases(name, project), self._node.store.view()
+        local, view = await self.leases(name, project), self._node.store.view()
         path = with_project(f"/1.0/networks/{quote(name, safe='')}/leases", project)
         remote: dict[int, list[dict[str, str]]] = {}
 
@@ -285,7 +287,7 @@ class Networks(ResourceReconciler[Network]):
                 nursery.start_soon(query, member)
         return [*local, *chain.from_iterable(remote[member] for member in sorted(remote))]
 
-    def leases(self, name: str, project: str = DEFAULT_PROJECT) -> list[dict[str, str]]:
+    async def leases(self, name: str, project: str = DEFAULT_PROJECT) -> list[dict[str, str]]:
         """Return a project's DHCP leases: the static leases of its containers, then the dynamic leases on this host.
 
         The gateway addresses come first. They and the leases of unknown MAC addresses belong to the default project.
@@ -297,7 +299,7 @@ class Networks(ResourceReconciler[Network]):
         view = self._node.store.view()
         if (record := find_bridge(view, name)) is None:
             raise NotFound("Leases not found: only managed networks of type bridge have DHCP leases")
-        nics = [nic for nic in used_by.nics(view) if nic.parent == name and nic.type == "bridged"]
+        nics = [nic async for nic in Sliced(used_by.nics(view)) if nic.parent == name and nic.type == "bridged"]
         projects = {nic.hwaddr: split_qualified(nic.container)[0] for nic in nics}
         static = [
             Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")

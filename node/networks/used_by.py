@@ -9,17 +9,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
-import trio
-
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.dnsmasq import StaticLease
-from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedContainers, Expanded, expand
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
-_SCAN_BATCH_SIZE = 64
-"""Number of items that a scan processes before yielding to the event loop."""
 _TYPES = ("bridged", "macvlan", "physical", "sriov", "ipvlan", "routed")
 HeldAddresses = Mapping[tuple[str, str], str]
 """Maps (network, IP or MAC address) to the ID of the local running or starting container that holds the address."""
@@ -110,11 +107,9 @@ def profiles(view: View, network: str) -> list[tuple[str, str]]:
 async def by_network(view: View) -> dict[str, list[str]]:
     """Return the sorted names of the containers attached to each network or host interface, in one scan."""
     result: dict[str, set[str]] = {}
-    for count, nic in enumerate(nics(view), 1):
+    async for nic in Sliced(nics(view)):
         for name in (nic.parent, nic.network):
             result.setdefault(name, set()).add(nic.container)
-        if count % _SCAN_BATCH_SIZE == 0:
-            await trio.lowlevel.checkpoint()
     return {parent: sorted(names) for parent, names in result.items()}
 
 
@@ -138,7 +133,7 @@ def _candidates(instance: Expanded, member: int) -> list[_Candidate]:
     return [_Candidate(instance.id, nic.parent, host, rank) for nic in nics_of(instance) if (host := host_of(nic))]
 
 
-def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
+async def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
     """Build each network's static DHCP leases, giving a contested address to only one NIC.
 
     Given duplicates, dnsmasq would use whichever file it happens to read first.
@@ -149,7 +144,7 @@ def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, lis
         return bool(address) and owners.setdefault((candidate.network, address), candidate.id) == candidate.id
 
     result: dict[str, list[StaticLease]] = {}
-    for candidate in sorted(candidates, key=lambda candidate: candidate.rank, reverse=True):
+    async for candidate in Sliced(sorted(candidates, key=lambda candidate: candidate.rank, reverse=True)):
         if wins(candidate, (host := candidate.host).hwaddr):
             if host.ipv4 and not wins(candidate, host.ipv4):
                 host = replace(host, ipv4="")
@@ -166,34 +161,27 @@ class StaticLeases:
     """
 
     def __init__(self) -> None:
-        self._log: RaftNode | None = None
-        self._index = 0
+        self._changed = ChangedContainers()
         self._by_container: dict[str, list[_Candidate]] = {}
         """Lease requests by container ID, as of the last Raft index read."""
+        self._resolved: tuple[HeldAddresses, dict[str, list[StaticLease]]] | None = None
+        """The last result with the held addresses that it was built for, unless a request has changed since."""
 
     async def by_network(self, log: RaftNode, held: HeldAddresses = _NONE_HELD) -> dict[str, list[StaticLease]]:
         """Return each network's static leases in the latest database state, sorted by container name.
 
-        No two leases share an address.
+        No two leases share an address. Calls must not overlap.
         """
-        view, changed = View(log.state), self._changed(log)
-        known = {} if changed is None else dict(self._by_container)
-        for count, id in enumerate(view.raw_records(CONTAINERS.name, "") if changed is None else changed, 1):
-            known.pop(id, None)
-            if view.get(CONTAINERS, id):
-                known[id] = _candidates(expand(view, id), log.identity.member)
-            if count % _SCAN_BATCH_SIZE == 0:
-                await trio.lowlevel.checkpoint()
-        self._log, self._index, self._by_container = log, view.state.index, known
-        return _resolve([lease for id in sorted(known) for lease in known[id]], held)
-
-    def _changed(self, log: RaftNode) -> set[str] | None:
-        """Return the IDs of the containers whose NICs may have changed since the last call, or None if any may have."""
-        changes = log.changes_since(self._index) if log is self._log else None
-        keys = [key for change in changes or () for key in change.keys]
-        if changes is None or any(table == PROFILES.name for table, _group, _id in keys):
-            return None
-        return {id for table, _group, id in keys if table in (CONTAINERS.name, STATUS.name)}
+        view, known, held = View(log.state), self._by_container, dict(held)
+        async for id in Sliced(self._changed.take(log, known)):
+            wanted = _candidates(expand(view, id), log.identity.member) if view.get(CONTAINERS, id) else []
+            if wanted != known.pop(id, []):
+                self._resolved = None
+            if wanted:
+                known[id] = wanted
+        if self._resolved is None or self._resolved[0] != held:
+            self._resolved = held, await _resolve([lease for id in sorted(known) for lease in known[id]], held)
+        return self._resolved[1]
 
 
 def host_of(nic: Nic) -> StaticLease | None:

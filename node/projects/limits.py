@@ -105,6 +105,10 @@ def of_project(view: View, project: str) -> Iterator[Allocation]:
     """Yield all allocations of a project, without reading the objects of other projects."""
     for id, _container in view.in_project(CONTAINERS, project):
         yield from of_container(expand(view, id))
+    yield from _of_other_objects(view, project)
+
+
+def _of_other_objects(view: View, project: str) -> Iterator[Allocation]:
     yield from (of_volume(volume) for _pool, volume in custom_volumes(view, project))
     if project == DEFAULT_PROJECT:
         yield from (of_network(network.name) for _id, network in view.all(NETWORKS))
@@ -113,7 +117,14 @@ def of_project(view: View, project: str) -> Iterator[Allocation]:
 def usage(view: View, project: str) -> dict[str, int]:
     """Return the allocated amount of every limit. Objects without a fixed amount are left out."""
     totals = dict.fromkeys(LIMITS, 0)
-    for allocation in of_project(view, project):
+    alike: dict[object, list[str]] = {}
+    for id, container in view.in_project(CONTAINERS, project):
+        own = tuple(container.config.get(key) for key in (*_SUMS, _ENFORCE))
+        alike.setdefault((own, repr(container.devices), *container.profiles), []).append(id)
+    for ids in alike.values():  # Each creation in a project with limits comes here, and expanding is the costly part.
+        for allocation in of_container(expand(view, ids[0])):
+            totals[allocation.limit] += len(ids) * (allocation.amount or 0)
+    for allocation in _of_other_objects(view, project):
         totals[allocation.limit] += allocation.amount or 0
     return totals
 

@@ -3,12 +3,15 @@
 It is level-triggered: a reconciler reads the whole record, so several changes in a row need only one run.
 """
 
+import itertools
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import structlog
 import trio
 
+from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.fsm.watch import Reset
 from lxdnode.raft.node import RaftNode
 
@@ -48,7 +51,8 @@ class ReconcileLoop:
 class _Queue:
     def __init__(self, reconciler: Reconciler) -> None:
         self._reconciler = reconciler
-        self._due: dict[str, float] = {}
+        self._ready: OrderedDict[str, None] = OrderedDict()
+        self._retry_at: dict[str, float] = {}
         self._delays: dict[str, float] = {}
         self._changed = trio.Event()
 
@@ -64,12 +68,13 @@ class _Queue:
 
     def _add(self, ids: Iterable[str]) -> None:
         for id in ids:
-            self._due[id] = 0.0
+            self._ready[id] = None
+            self._retry_at.pop(id, None)
             self._delays.pop(id, None)
         self._changed.set()
 
     async def _work(self) -> None:
-        while True:
+        async for _ in Sliced(itertools.count()):  # Reconciling an object that needs no work may not yield.
             id = await self._next()
             try:
                 await self._reconciler.reconcile(id)
@@ -84,16 +89,16 @@ class _Queue:
                     retry_in=delay,
                 )
                 self._delays[id] = delay
-                self._due.setdefault(id, trio.current_time() + delay)
+                if id not in self._ready:
+                    self._retry_at[id] = trio.current_time() + delay
 
     async def _next(self) -> str:
         """Wait until the next object is due for reconciliation, remove it from the queue and return its ID."""
-        while True:
-            if self._due:
-                id = min(self._due, key=self._due.__getitem__)
-                if self._due[id] <= trio.current_time():
-                    del self._due[id]
-                    return id
-            with trio.move_on_at(min(self._due.values(), default=float("inf"))):
+        while not self._ready:
+            with trio.move_on_at(min(self._retry_at.values(), default=float("inf"))):
                 await self._changed.wait()
-            self._changed = trio.Event()
+            self._changed, now = trio.Event(), trio.current_time()
+            for id in [id for id, due in self._retry_at.items() if due <= now]:
+                del self._retry_at[id]
+                self._ready[id] = None
+        return self._ready.popitem(last=False)[0]

@@ -38,6 +38,7 @@ from lxdnode.node.storage.volume_migrations import VolumeMigrations
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 
@@ -188,9 +189,8 @@ class Storage(Pools):
                 continue
             existing = await self.driver_of(pool).list_local_volumes()
             # Also count volumes that were created during the scan.
-            recorded = self._recorded_volumes(view, pool_id, pool) | self._recorded_volumes(
-                self._node.store.view(), pool_id, pool
-            )
+            recorded = await self._recorded_volumes(view, pool_id, pool)
+            recorded |= await self._recorded_volumes(self._node.store.view(), pool_id, pool)
             orphans += [(pool.name, volume) for volume in existing if volume not in recorded]
         return orphans
 
@@ -224,13 +224,13 @@ class Storage(Pools):
         """Return the orphaned volumes on this host, plus those in shared pools that are not active on any member."""
         orphans = await self.local_orphans(view)
         for pool_id, pool in _live_pools(view):
-            known = self._recorded_volumes(view, pool_id, pool) | {
+            known = await self._recorded_volumes(view, pool_id, pool) | {
                 volume for name, volume in orphans if name == pool.name
             }
             orphans += [(pool.name, volume) for volume in await self.shared.volumes(pool) if volume not in known]
         return orphans
 
-    def _recorded_volumes(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
+    async def _recorded_volumes(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
         """Return this member's volumes in a pool that have database records.
 
         For a shared pool, the volumes of all members are returned.
@@ -238,7 +238,7 @@ class Storage(Pools):
         is_shared, local_member = self.shared.is_shared(pool.name), self._node.member
         known = {
             to_driver_volume(volume)
-            for volume in volumes_db.root_volumes(view, pool.name)
+            async for volume in Sliced(volumes_db.root_volumes(view, pool.name))
             if is_shared or volume.member == local_member
         }
         for id, volume in view.all(VOLUMES, pool_id):

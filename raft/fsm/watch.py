@@ -89,6 +89,10 @@ class Watch:
         self._queue.append(change)
         self._arrived.set()
 
+    def discard_pending(self) -> None:
+        """Drop the queued changes, for a subscriber that is about to read the latest state anyway."""
+        self._queue.clear()
+
     async def __aenter__(self) -> Self:
         self._watchers.add(self)
         return self

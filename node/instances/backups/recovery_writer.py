@@ -7,6 +7,7 @@ down and makes a container with a full disk unable to start.
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 
+import msgspec
 import structlog
 import trio
 
@@ -34,6 +35,7 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.fsm.watch import Reset
 from lxdnode.raft.node import RaftNode
 
@@ -56,6 +58,8 @@ class RecoveryWriter:
         self._due: set[_Job] = set()
         self._active: set[_Job] = set()
         self._limiter = trio.CapacityLimiter(1)
+        self._pools: dict[str, Pool] = {}
+        """What this member knew of each pool when it last checked all files, by pool ID."""
         self._described: dict[str, _Records] = {}
         """The records that the description files of custom volumes were written from, by pool ID."""
         self._stored: dict[str, dict[HostVolume, tuple[str, bytes]]] = {}
@@ -66,33 +70,41 @@ class RecoveryWriter:
         await self._node.ready.wait()
         self._active.clear()
         async with trio.open_nursery() as nursery, log.watch(*(table.name for table in _TABLES)) as changes:
-            self._schedule(nursery, self._all_jobs())
+            await self._schedule(nursery, self._all_jobs())
             async for change in changes:
                 if isinstance(change, Reset):
-                    self._schedule(nursery, self._all_jobs())
+                    await self._schedule(nursery, self._all_jobs())
                     continue
                 for table, group, id in change.keys:
-                    self._schedule(nursery, self._jobs_for(table, group, id))
+                    await self._schedule(nursery, self._jobs_for(table, group, id))
 
     def _all_jobs(self) -> Iterator[_Job]:
-        view = self._node.store.view()
-        yield from ((self._write_container, id) for id, _ in view.all(CONTAINERS) if self._local_container(id))
+        view, member = self._node.store.view(), self._node.member
+        self._pools = {id: self._local_part(pool) for id, pool in view.all(POOLS)}
+        yield from ((self._write_container, id) for id, record in view.all(CONTAINERS) if record.member == member)
         yield from ((self._write_volumes, id) for id, _ in view.all(POOLS))
+
+    def _local_part(self, pool: Pool) -> Pool:
+        """Return a pool's record without the state of the other members, which changes whenever one joins or fails."""
+        return msgspec.structs.replace(pool, parts={"": pool.member_state(self._node.member)})
 
     def _jobs_for(self, table: str, group: str, id: str) -> Iterator[_Job]:
         view, containers = self._node.store.view(), []
         if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name):
             containers = [group or id]
         elif table == PROFILES.name:
-            containers = [key for key, container in view.all(CONTAINERS) if id in container.profiles]
+            containers = [user.partition(":")[2] for user in view.users(PROFILES.reference(id))]
         elif table == POOLS.name:  # The pool may have been unavailable until now.
-            yield from self._all_jobs()
+            if (pool := view.get(POOLS, id)) is None:
+                yield self._write_volumes, id
+            elif self._local_part(pool) != self._pools.get(id):
+                yield from self._all_jobs()
         elif table in (VOLUMES.name, VOLUME_SNAPSHOTS.name):
             yield from ((self._write_volumes, pool_id) for pool_id, _ in view.all(POOLS))
         yield from ((self._write_container, key) for key in containers if self._local_container(key))
 
-    def _schedule(self, nursery: trio.Nursery, jobs: Iterable[_Job]) -> None:
-        for job in jobs:
+    async def _schedule(self, nursery: trio.Nursery, jobs: Iterable[_Job]) -> None:
+        async for job in Sliced(jobs):
             self._due.add(job)
             if job not in self._active:
                 self._active.add(job)

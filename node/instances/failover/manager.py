@@ -96,6 +96,8 @@ class Failover:
         self._jobs: _Jobs | None = None
         self._eligible: dict[str, object] = {}
         """This member's containers that can fail over, each with the facts whose change calls for a replication."""
+        self._requested: set[str] = set()
+        """This member's containers that ask for failover or are failing over. Membership concerns no others."""
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
@@ -139,9 +141,11 @@ class Failover:
     def _affected(self, view: View, change: Change | None) -> Iterable[str]:
         """Return the IDs of the containers that a change may concern."""
         if change is None or any(table in _MEMBERSHIP for table, _group, _name in change.keys):
-            known = {*self._eligible, *view.state.groups(REPLICAS.name)}
-            return known | {id for id, container in view.all(CONTAINERS) if container.member == self._node.member}
-        ids = set[str]()
+            ids = {*self._eligible, *self._requested, *view.state.groups(REPLICAS.name)}
+        else:
+            ids = set()
+        if change is None:
+            return ids | {id for id, container in view.all(CONTAINERS) if container.member == self._node.member}
         for table, group, name in change.keys:
             if table in _KEYED_BY_CONTAINER + _GROUPED_BY_CONTAINER:
                 ids.add(name if table in _KEYED_BY_CONTAINER else group)
@@ -151,13 +155,16 @@ class Failover:
 
     def _follow_container(self, jobs: _Jobs, view: View, id: str) -> None:
         container, member = view.get(CONTAINERS, id), self._node.member
-        if container and container.member == member and policy.is_eligible(view, id):
+        is_failing_over = db.is_failing_over(view, id, member)
+        is_requested = container is not None and container.member == member and policy.is_requested(view, container)
+        (self._requested.add if is_requested or is_failing_over else self._requested.discard)(id)
+        if is_requested and policy.is_eligible(view, id):
             if self._eligible.get(id) != (facts := _facts(view, id)):
                 self._eligible[id] = facts
                 jobs.request("replicate", id, self._replicate)
         elif self._eligible.pop(id, None) is not None:
             jobs.request("replicate", id, self._replicate)
-        if db.is_failing_over(view, id, member) and not jobs.is_running("take over", id):
+        if is_failing_over and not jobs.is_running("take over", id):
             jobs.request("take over", id, self._take_over)
         if self.standby.is_obsolete(view, id):
             jobs.request("delete the replica", id, self.standby.dispose)

@@ -27,6 +27,7 @@ from lxdnode.node.instances.records import (
     STATUS,
     STOPPED,
     Backup,
+    ChangedContainers,
     Expanded,
     ScheduleCursor,
     Snapshot,
@@ -40,6 +41,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -52,7 +54,6 @@ _RETRY_INTERVAL = 30.0
 _MAX_CONCURRENT_JOBS = 4
 _CLOCK_ERROR = 86400.0
 """A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
-_SCAN_BATCH_SIZE = 64
 Job = Callable[[str], Awaitable[None]]
 """A scheduler job. It takes a container ID and does nothing if it is no longer due."""
 
@@ -71,6 +72,9 @@ class Scheduler:
         self._spawn = spawn
         self._wake = trio.Event()
         self._active: set[tuple[Job, str]] = set()
+        self._changed = ChangedContainers(PROJECTS.name)
+        self._timed: set[str] = set()
+        """IDs of the local containers with a schedule or an expiry date. Others are read only when they change."""
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_JOBS)
 
     async def run(self, log: RaftNode) -> None:
@@ -82,7 +86,7 @@ class Scheduler:
                 self._wake = trio.Event()
                 with trio.move_on_after(min(max(await self._scan() - time.time(), 0), _MAX_SLEEP)):
                     await self._wake.wait()
-                await trio.sleep(pause_between_scans(self._node.store.view(), _MIN_SCAN_INTERVAL))
+                await trio.sleep(pause_between_scans(len(self._timed), _MIN_SCAN_INTERVAL))
 
     async def _watch(self, log: RaftNode, task_status: trio.TaskStatus[None]) -> None:
         tables = (CONTAINERS, STATUS, PROFILES, PROJECTS, SNAPSHOTS, BACKUPS)
@@ -93,17 +97,19 @@ class Scheduler:
 
     async def _scan(self) -> float:
         """Start the snapshot and expiry jobs that are due, and return the Unix time when the next job is due."""
-        view, earliest = self._node.store.view(), math.inf
-        for count, (id, container) in enumerate(view.all(CONTAINERS), 1):
-            if container.member == self._node.member and container.phase == "created":
-                for job, due in self._jobs(expand(view, id)):
-                    if due > time.time():
-                        earliest = min(earliest, due)
-                    elif (job, id) not in self._active:
-                        self._active.add((job, id))
-                        self._spawn(self._run_job, job, id)
-            if count % _SCAN_BATCH_SIZE == 0:
-                await trio.lowlevel.checkpoint()
+        earliest = math.inf
+        self._timed.update(self._changed.take(self._node.log, self._timed))
+        async for id in Sliced(list(self._timed)):
+            instance = self._local_container(id)
+            jobs = [(job, due) for job, due in self._jobs(instance) if due < math.inf] if instance else []
+            if not jobs and not (instance and instance.status.schedule):
+                self._timed.remove(id)
+            for job, due in jobs:
+                if due > time.time():
+                    earliest = min(earliest, due)
+                elif (job, id) not in self._active:
+                    self._active.add((job, id))
+                    self._spawn(self._run_job, job, id)
         return earliest
 
     def _jobs(self, instance: Expanded) -> Iterator[tuple[Job, float]]:

@@ -9,7 +9,7 @@ from lxdnode.node.instances.records import CONTAINERS, STATUS, Container, Expand
 from lxdnode.node.networks import used_by
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.store import Store
-from lxdnode.node.store.tables import R, Table, View
+from lxdnode.node.store.tables import REFS, Marker, R, Table, View
 from lxdnode.raft.fsm import watch
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change
@@ -24,6 +24,7 @@ async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Stor
     await put(store, PROFILES, "p", on("br0"))
     for name in names:
         await put(store, CONTAINERS, name, Container(name=name, member=1, pool="default", profiles=["p"]))
+        await put(store, REFS, CONTAINERS.reference(name), Marker(), PROFILES.reference("p"))
         await put(store, STATUS, name, with_address(f"00:16:3e:00:00:0{name}"))
     return store
 
@@ -36,8 +37,8 @@ def with_address(hwaddr: str) -> Status:
     return Status(volatile={"volatile.eth0.hwaddr": hwaddr})
 
 
-async def put(store: Store, table: Table[R], id: str, record: R) -> None:
-    await store.transact(lambda draft: draft.put(table, id, record), requestor="test", request="put")
+async def put(store: Store, table: Table[R], id: str, record: R, group: str = "") -> None:
+    await store.transact(lambda draft: draft.put(table, id, record, group), requestor="test", request="put")
 
 
 async def ends(hosts: used_by.StaticLeases, store: Store) -> dict[str, list[str]]:

@@ -1,0 +1,159 @@
+"""Work that must not grow with the number of containers, or must not hold up the event loop that also runs Raft."""
+
+from collections import Counter
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from lxdnode.api.instance_json import ContainerJsonCache, LiveState
+from lxdnode.node.cluster_resources.records import MemberState
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
+from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, ChangedContainers, Container, Snapshot
+from lxdnode.node.instances.snapshots.scheduler import Scheduler
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects import limits
+from lxdnode.node.storage.records import POOLS, Pool
+from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import R, Table, Tx
+from lxdnode.node.trio_util import SLICE_SIZE
+from lxdnode.raft.node import RaftNode
+from tests.harness.raft.cluster import change
+from tests.harness.raft.transactions import member_put
+
+IDS = [f"c{number}" for number in range(3 * SLICE_SIZE)]
+UNUSED = cast(Any, None)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, nursery: trio.Nursery) -> Any:
+    """Member 1, with the containers `IDS`, which use the profile `p`."""
+    log = RaftNode.create(tmp_path, cluster="c", initial=change(None, member_put(1, voter=True)))
+    await nursery.start(log.run)
+    store = Store(log, 1)
+
+    def fill(tx: Tx) -> None:
+        tx.put(PROFILES, "p", Profile(name="p", config={"limits.memory": "1kB"}))
+        for id in IDS:
+            tx.put(CONTAINERS, id, Container(name=id, member=1, profiles=["p"]))
+            tx.register_name(KIND, id, id)
+            tx.add_reference(PROFILES.reference("p"), CONTAINERS.reference(id))
+
+    await store.transact(fill, requestor="test", request="fill")
+    return SimpleNamespace(store=store, log=log, member=1, directory=tmp_path)
+
+
+@pytest.fixture
+def read(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The IDs of the containers whose records have been read."""
+    ids, decode = set[str](), CONTAINERS.decode
+
+    def counted(state: Any, group: str, name: str, document: Any) -> Container:
+        ids.add(name)
+        return decode(state, group, name, document)
+
+    monkeypatch.setattr(CONTAINERS, "decode", counted)
+    return ids
+
+
+async def put(node: Any, table: Table[R], id: str, record: R, group: str = "") -> None:
+    await node.store.transact(lambda tx: tx.put(table, id, record, group), requestor="test", request="put")
+
+
+async def test_simultaneous_lists_render_one_slice_per_pass_of_event_loop(node: Any) -> None:
+    cache, rendered, passes = ContainerJsonCache(), Counter[int](), 0
+
+    def more(id: str) -> dict[str, str]:
+        if IDS.index(id) >= SLICE_SIZE:  # Each list renders its first slice at once.
+            rendered[passes] += 1
+        return {"id": id}
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(8):
+            nursery.start_soon(cache.render_all, node.store.view(), IDS, LiveState({1}, {}, {}), more)
+        while nursery.child_tasks:
+            passes += 1
+            await trio.lowlevel.checkpoint()
+    assert max(rendered.values()) <= 2 * SLICE_SIZE  # Within a pass, this task may run before or after the slice.
+
+
+async def test_interrupted_reader_gets_remaining_containers_again(node: Any) -> None:
+    changed = ChangedContainers()
+    ids = changed.take(node.log, ["deleted"])
+    handled, _interrupted = next(ids), next(ids)
+    assert set(changed.take(node.log, ())) == {*IDS, "deleted"} - {handled}
+    await put(node, PROFILES, "unused", Profile(name="unused"))
+    assert not list(changed.take(node.log, ()))
+
+
+async def test_placement_reads_only_changed_containers(node: Any, read: set[str]) -> None:
+    usage = placement._Usage()
+    usage.update(node.log)
+    await put(node, CONTAINERS, "c0", Container(name="c0", member=2))
+    await put(node, SNAPSHOTS, "s", Snapshot(name="s"), "c1")
+    await node.store.transact(lambda tx: tx.delete(CONTAINERS, "c2"), requestor="test", request="delete")
+    read.clear()
+    usage.update(node.log)
+    assert read == {"c0", "c1"}
+    assert usage.counts == {1: len(IDS) - 1, 2: 1}
+    await put(node, PROFILES, "p", Profile(name="p", config={"limits.memory": "2kB"}))
+    usage.update(node.log)
+    assert +usage.limits == {(1, "2kB"): len(IDS) - 2, (2, ""): 1}
+
+
+async def test_scheduler_reads_only_changed_containers_and_those_with_dates(node: Any, read: set[str]) -> None:
+    scheduler = Scheduler(node, UNUSED, UNUSED, UNUSED)
+    await put(node, SNAPSHOTS, "s", Snapshot(name="s", expires_at=2e10), "c1")
+    assert await scheduler._scan() == 2e10
+    await put(node, CONTAINERS, "c0", Container(name="c0", member=1))
+    read.clear()
+    assert await scheduler._scan() == 2e10
+    assert read == {"c0", "c1"}
+
+
+async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    await put(node, CONTAINERS, "c0", Container(name="c0", member=1, profiles=["p"], config={"limits.memory": "5kB"}))
+    calls, of_container = count(), limits.of_container
+    monkeypatch.setattr(limits, "of_container", lambda instance: (next(calls), of_container(instance))[1])
+    assert limits.usage(node.store.view(), "default")["limits.memory"] == (len(IDS) + 4) * 1000
+    assert next(calls) == 2
+
+
+async def test_recovery_files_are_not_checked_when_another_member_sets_up_pool(node: Any) -> None:
+    writer, pool = RecoveryWriter(node, UNUSED), Pool(name="default", driver="dir")
+
+    async def jobs_after(parts: dict[str, MemberState]) -> int:
+        await put(node, POOLS, "pool", replace(pool, parts=parts))
+        return len(list(writer._jobs_for(POOLS.name, "", "pool")))
+
+    assert await jobs_after({"1": MemberState(state="errored")}) > len(IDS)
+    assert await jobs_after({"1": MemberState(state="errored"), "2": MemberState(state="created")}) == 0
+    assert await jobs_after({"1": MemberState(state="created")}) > len(IDS)
+
+
+async def test_burst_of_changes_rewrites_static_leases_once(
+    node: Any, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lxdnode.drivers.network.interfaces.InterfaceCache", object)  # It opens a socket.
+    networks, calls, may_finish = Networks(node), count(), trio.Event()
+
+    async def write_hosts() -> None:
+        next(calls)
+        await may_finish.wait()
+
+    monkeypatch.setattr(networks, "_write_hosts", write_hosts)
+    monkeypatch.setattr("lxdnode.node.networks.manager._MIN_LEASE_WRITE_INTERVAL", 0)
+    nursery.start_soon(networks.sync_static_leases, node.log)
+    await trio.testing.wait_all_tasks_blocked()
+    for id in IDS[:5]:
+        await put(node, CONTAINERS, id, Container(name=id, member=1))
+    may_finish.set()
+    await trio.testing.wait_all_tasks_blocked()
+    assert next(calls) == 2
