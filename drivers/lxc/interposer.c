@@ -8,12 +8,16 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/sched.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 
 /* liblxc starts with no open descriptors and opens at most four per cgroup hierarchy. */
@@ -23,6 +27,7 @@ static __typeof__(execve) *libc_execve;
 static __typeof__(execvpe) *libc_execvpe;
 static __typeof__(accept4) *libc_accept4;
 static __typeof__(connect) *libc_connect;
+static __typeof__(fork) *libc_fork;
 
 static bool guard_exec;
 static unsigned long long delegated_first, delegated_end;
@@ -34,6 +39,7 @@ __attribute__((constructor)) static void resolve_libc_functions(void)
     libc_execvpe = dlsym(RTLD_NEXT, "execvpe");
     libc_accept4 = dlsym(RTLD_NEXT, "accept4");
     libc_connect = dlsym(RTLD_NEXT, "connect");
+    libc_fork = dlsym(RTLD_NEXT, "fork");
 }
 
 /* Close all directory descriptors before each exec in this process and its forks. */
@@ -143,6 +149,74 @@ int execl(const char *path, const char *first, ...)
     if (count == 3 && strcmp(path, "/bin/sh") == 0 && strcmp(argv[1], "-c") == 0 && write_id_map(argv[2]))
         _exit(0);
     return libc_execve(path, argv, environ);
+}
+
+/* How the processes that liblxc forks for a command are prepared. The lists of descriptors end with -1. */
+static struct {
+    bool is_active;
+    int cgroup;
+    const int *task_files, *private;
+    int forks;
+} attach;
+
+/*
+ * Prepare each fork of this process for entering a container, until lxd_node_end_attach is called. The child is put in
+ * the v2 cgroup `cgroup`, unless that is -1, and in the v1 cgroups of `task_files`. It closes `private`.
+ */
+void lxd_node_begin_attach(int cgroup, const int *task_files, const int *private)
+{
+    attach = (__typeof__(attach)){.is_active = true, .cgroup = cgroup, .task_files = task_files, .private = private};
+}
+
+/* Return the number of forks that were prepared. */
+int lxd_node_end_attach(void)
+{
+    attach.is_active = false;
+    return attach.forks;
+}
+
+static void join_cgroup(int file)
+{
+    if (write(file, "0", 1) != 1)
+        _exit(1);
+    close(file);
+}
+
+/*
+ * Moving a process to a cgroup costs an RCU grace period of 5 to 20 ms, which delays all other moves too. Neither a fork
+ * into a v2 cgroup does, nor a thread that writes itself to the `tasks` file of a v1 cgroup.
+ */
+pid_t fork(void)
+{
+    if (!attach.is_active)
+        return libc_fork();
+
+    struct clone_args arguments = {.flags = CLONE_INTO_CGROUP, .exit_signal = SIGCHLD, .cgroup = attach.cgroup};
+    pid_t pid = attach.cgroup < 0 ? -1 : syscall(SYS_clone3, &arguments, sizeof(arguments));
+    bool must_move = attach.cgroup >= 0 && pid < 0;
+
+    if (pid < 0)
+        pid = libc_fork();
+    if (pid != 0) {
+        attach.forks++;
+        return pid;
+    }
+    attach.is_active = false;
+    if (must_move)
+        join_cgroup(openat(attach.cgroup, "cgroup.procs", O_WRONLY | O_CLOEXEC));
+    if (attach.cgroup >= 0)
+        close(attach.cgroup);
+    for (const int *file = attach.task_files; *file >= 0; file++)
+        join_cgroup(*file);
+    for (const int *file = attach.private; *file >= 0; file++)
+        close(*file);
+    /*
+     * A signal to a process group (`kill 0`) would reach its members in all containers, and container root could
+     * ptrace a dumpable process before its exec and take its descriptors.
+     */
+    if (setsid() < 0 || prctl(PR_SET_DUMPABLE, 0) != 0)
+        _exit(1);
+    return 0;
 }
 
 static bool peer_is_root(int fd)

@@ -1,9 +1,10 @@
-"""A container's start and stop run no avoidable programs and create no avoidable cgroups."""
+"""Starts, stops and commands run no avoidable programs, and leave nothing avoidable behind."""
 
 # ruff: noqa: ASYNC240
 
 import os
 import shutil
+import signal
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.cgroup import MOUNTS
 from lxdnode.drivers.linux.idmap import Range, of_process
+from lxdnode.drivers.linux.process import parent
 from lxdnode.drivers.lxc.config_file import cgroup_names
 from tests.harness.lxc_runtime import RuntimeHost
 
@@ -42,3 +44,18 @@ async def test_ids_outside_the_subordinate_range_are_still_refused(runtime: Runt
     with pytest.raises(DriverError, match="newuidmap"):
         await runtime.start(replace(runtime.configure(), idmap=Range(4_000_000_000, 65536).full_map()))
     assert "newuidmap" in executed.read_text()
+
+
+async def test_commands_leave_no_descriptors_in_the_reused_worker(runtime: RuntimeHost) -> None:
+    await runtime.start(runtime.configure())
+    for _ in range(6):
+        null = os.open(os.devnull, os.O_RDWR)
+        with await runtime.attach("c1", "sleep", "60", streams=(null, null, null)) as command:
+            os.close(null)
+            worker = parent(command.pid) or 0
+            assert os.getsid(command.pid) != os.getsid(worker)
+            links = [os.path.realpath(path) for path in Path(f"/proc/{worker}/fd").iterdir()]
+            assert not [link for link in links if link.startswith(str(MOUNTS)) or link.endswith("lxc_log")]
+            assert sum("pidfd" in link for link in links) <= 1  # The command's may not be closed yet.
+            command.signal(signal.SIGKILL)
+            await command.wait()

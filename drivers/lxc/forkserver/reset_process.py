@@ -34,6 +34,7 @@ _LIMITS = {
 """Soft and hard limits by RLIMIT number. RLIMIT_SIGPENDING (11) keeps the kernel's value for this host."""
 _IOPRIO_SET = syscalls.number("ioprio_set")
 _PROCESS = 1
+_F_GETFD = 1
 _KEYCTL = syscalls.number("keyctl")
 _JOIN_SESSION_KEYRING = 1
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -69,6 +70,13 @@ def new_session_keyring() -> None:
     failed = _libc.syscall(_KEYCTL, _JOIN_SESSION_KEYRING, None) < 0
     if failed and ctypes.get_errno() in (errno.EDQUOT, errno.ENOMEM):
         raise OSError(ctypes.get_errno(), "Failed to create a session keyring (check the kernel.keys sysctls)")
+
+
+def open_descriptors() -> list[int]:
+    """Return this process's file descriptors, except the standard streams."""
+    listed = map(int, os.listdir("/proc/self/fd"))  # noqa: PTH208 - an import less
+    # The list includes the descriptor with which it was read.
+    return [descriptor for descriptor in listed if descriptor > 2 and _libc.fcntl(descriptor, _F_GETFD) >= 0]
 
 
 def close_all_but(*kept: int) -> None:

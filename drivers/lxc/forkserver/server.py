@@ -7,7 +7,7 @@ needs. The request is a MessagePack map on the channel, terminated by a shutdown
 VALUE`.
 
 Imports are minimal, using the C modules behind `lxc`, `signal` and `socket`, because every fork copies them. A command
-takes four forks, at 0.5 ms of CPU each instead of 1.3 ms.
+takes two forks, at 0.5 ms of CPU each instead of 1.3 ms.
 """
 
 from __future__ import annotations
@@ -44,8 +44,7 @@ PATIENCE = 5
 """Seconds that an idle child waits for another request after running a command."""
 
 _BUSY, _IDLE, _DISCONNECTED = b"t", b"w", b"g"
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
-_CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
+_PR_SET_PDEATHSIG = 1
 _GO, _ABANDON = b"go", b"no"
 _NOT_RUN = 126
 _PTRACE_DETACH = 17
@@ -187,28 +186,21 @@ def _check(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
 
 
 def _attach(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
-    """Run a command in a container. Reply with its PID and pidfd, and later with its wait status.
-
-    An intermediate child in the container's cgroups starts it. When that child exits, the command is reparented to this
-    process.
-    """
-    _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
-    reading, writing = os.pipe()
-    child, inside = _fork_into(request["leaf"])
-    if child == 0:
-        _spawn_command(request, descriptors, writing, inside)
-    for descriptor in (writing, *descriptors):
-        os.close(descriptor)  # Otherwise the daemon would never see EOF on the command's output.
-    status = os.read(reading, 4096).decode()
-    os.close(reading)
-    os.waitpid(child, 0)
-    if not status.isdigit():
-        reply("error", status or "the helper process that starts the command was killed")
+    """Run a command in a container. Reply with its PID and pidfd, and later with its wait status."""
+    own = [descriptor for descriptor in reset_process.open_descriptors() if descriptor not in descriptors]
+    try:
+        pid = _start_command(request, descriptors, own)
+    except OSError as error:
+        reply("error", error.strerror or error)
+        pid = None
+    # The daemon waits for EOF on the command's output, and liblxc leaks a pidfd on each attach.
+    reset_process.close_all_but(*own)
+    if pid is None:
         return
-    pidfd = os.pidfd_open(int(status))
-    reply("pid", status, pidfd)
+    pidfd = os.pidfd_open(pid)
+    reply("pid", pid, pidfd)
     os.close(pidfd)
-    reply("status", _wait_for_command(int(status)))
+    reply("status", _wait_for_command(pid))
 
 
 def _wait_for_command(command: int) -> int:
@@ -226,54 +218,33 @@ def _wait_for_command(command: int) -> int:
             return status
 
 
-def _fork_into(leaf: str | None) -> tuple[int, bool]:
-    """Fork directly into the v2 cgroup `leaf` if possible.
-
-    Moving a process afterwards costs an RCU grace period of 5 to 20 ms, which delays all other cgroup moves too.
+def _open_cgroups(request: Request) -> tuple[int, list[int]] | None:
+    """Open the v2 cgroup for a command, or -1 if there is none, and the `tasks` files of its v1 cgroups.
 
     Returns:
-        The child's PID (0 in the child), and whether the child needs no further move.
+        None if container root has created that v2 cgroup, and so could freeze or kill a process before its exec.
     """
-    if leaf is None:
-        return os.fork(), True
-    _libc.mkdir(os.fsencode(leaf), 0o755)  # It may already exist.
-    group = os.open(leaf, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    if os.stat("cgroup.freeze", dir_fd=group).st_uid != os.getuid():
-        os.close(group)
-        return os.fork(), False  # Container root created it, and could freeze or kill us before the exec.
-    arguments = (ctypes.c_uint64 * 11)(_CLONE_INTO_CGROUP, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, 0, 0, group)
-    child = _libc.syscall(_CLONE3, arguments, ctypes.sizeof(arguments))
-    os.close(group)
-    return (child, True) if child >= 0 else (os.fork(), False)
+    leaf = -1
+    if request["leaf"] is not None:
+        _libc.mkdir(os.fsencode(request["leaf"]), 0o755)  # It may already exist.
+        leaf = os.open(request["leaf"], os.O_PATH | os.O_DIRECTORY)
+        if os.stat("cgroup.freeze", dir_fd=leaf).st_uid != os.getuid():
+            os.close(leaf)
+            return None
+    return leaf, [os.open(path, os.O_WRONLY) for path in request["tasks"]]
 
 
-def _spawn_command(request: Request, descriptors: Sequence[int], report: int, inside: bool) -> None:
-    """Start the command and write its PID, or an error message, to the descriptor `report`. Never returns."""
-    try:
-        reset_process.close_all_but(report, *descriptors)  # The request socket grants root access to the host.
-        os.setsid()  # A signal to a process group (`kill 0`) would reach its members in all containers.
-        os.write(report, b"%d" % _start_command(request, descriptors, inside))
-    except Exception as error:
-        os.write(report, (getattr(error, "strerror", None) or str(error)).encode())
-    finally:
-        os._exit(0)
+def _start_command(request: Request, descriptors: Sequence[int], own: list[int]) -> int:
+    """Start a command in a container, as a child of this process, and return its PID.
 
+    liblxc makes a terminal on the streams the controlling terminal of a new session. The caller closes the descriptors
+    that this opens.
 
-def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -> int:
-    """Start a command in a container and return its PID.
-
-    The command inherits this process's cgroups if `inside` is set; otherwise liblxc moves it. liblxc also makes a
-    terminal on the streams the controlling terminal of a new session.
+    Args:
+        own: This worker's descriptors. They include the request socket, which grants root access to the host.
     """
-    flags = lxc.LXC_ATTACH_DEFAULT
-    if inside:
-        flags &= ~lxc.LXC_ATTACH_MOVE_TO_CGROUP
-        for tasks in request["tasks"]:
-            file = os.open(tasks, os.O_WRONLY | os.O_CLOEXEC)
-            os.write(file, b"0")  # A thread that moves only itself needs no grace period, unlike with `cgroup.procs`.
-            os.close(file)
-    # Otherwise container root could ptrace us before the exec and take our descriptors.
-    _libc.prctl(_PR_SET_DUMPABLE, 0)
+    *streams, init = descriptors
+    cgroups, private = _open_cgroups(request), [*own, init]
     container = _container(request)
     container.load_config(request["configuration"])  # Only for the resource limits, so a failure is ignored.
     # Use the requested environment, not the one from the container's start.
@@ -282,12 +253,11 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     container.set_config_item("lxc.seccomp.allow_nesting", "1")
     if (wanted := attach_checks.namespaces(request["init"])) is None:
         raise ChildProcessError("the container's init, or its main thread, has exited")
-    *streams, init = descriptors
     dropped = attach_checks.dropped_capabilities(request["init"])
     for attempts_left in reversed(range(request.get("attempts", 1))):
         gate, opener = os.pipe()
         try:
-            pid = _enter(container, request | {"gate": gate, "dropped": dropped}, streams, flags)
+            pid = _enter(container, request | {"gate": gate, "dropped": dropped}, streams, cgroups, private)
             break
         except ChildProcessError:
             if not attempts_left:
@@ -301,28 +271,45 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     return pid
 
 
-def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: int) -> int:
-    """Use liblxc attach to create the process that will execute a command in a container; return its PID."""
-    stdin, stdout, stderr = descriptors
+def _enter(
+    container: Any, request: Request, streams: list[int], cgroups: tuple[int, list[int]] | None, private: list[int]
+) -> int:
+    """Use liblxc attach to create the process that will execute a command in a container; return its PID.
+
+    The interposer prepares liblxc's fork. Doing that in a fork of our own would cost a fifth of a command's time.
+
+    Args:
+        cgroups: The result of `_open_cgroups`. With None, liblxc moves the process to the container's cgroups.
+        private: Descriptors that must not reach the container.
+    """
+    stdin, stdout, stderr = streams
+    leaf, task_files = cgroups or (-1, [])
+    lists = [(ctypes.c_int * (len(numbers) + 1))(*numbers, -1) for numbers in (task_files, private)]
     # The binding forks without PyOS_BeforeFork. From Python 3.13 on, the child then aborts when it releases locks that
     # were never acquired (https://github.com/lxc/python3-lxc/issues/35).
     ctypes.pythonapi.PyOS_BeforeFork()
-    pid: int = container.attach(
-        _exec_command,
-        request,
-        stdin=stdin,
-        stdout=stdout,
-        stderr=stderr,
-        attach_flags=flags,
-        env_policy=lxc.LXC_ATTACH_CLEAR_ENV,
-        extra_env_vars=[f"{name}={value}" for name, value in request["environment"].items()],
-        initial_cwd="/",
-        uid=request["user"],
-        gid=request["group"],
-    )
-    ctypes.pythonapi.PyOS_AfterFork_Parent()
+    _libc.lxd_node_begin_attach(leaf, *lists)
+    try:
+        pid: int = container.attach(
+            _exec_command,
+            request,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            attach_flags=lxc.LXC_ATTACH_DEFAULT & ~(lxc.LXC_ATTACH_MOVE_TO_CGROUP if cgroups else 0),
+            env_policy=lxc.LXC_ATTACH_CLEAR_ENV,
+            extra_env_vars=[f"{name}={value}" for name, value in request["environment"].items()],
+            initial_cwd="/",
+            uid=request["user"],
+            gid=request["group"],
+        )
+    finally:
+        is_prepared = _libc.lxd_node_end_attach() > 0
+        ctypes.pythonapi.PyOS_AfterFork_Parent()
     if pid < 0:
         raise ChildProcessError("liblxc failed to attach to the container")
+    if not is_prepared:
+        raise ChildProcessError("this version of liblxc is not supported: it attaches without calling fork")
     return pid
 
 

@@ -9,6 +9,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from io import FileIO
 from pathlib import Path
 from typing import Any
 
@@ -173,8 +174,8 @@ class ExecSession:
     async def _run_without_websockets(self, operation: str) -> tuple[int, dict[str, Any]]:
         """Run the command without websockets. Return its exit status and the URLs of any recorded output."""
         if not self._request.record:
-            devnull = os.open(os.devnull, os.O_RDWR)
-            with await self._attach((devnull, devnull, devnull)) as command:
+            # Unlike a pipe, /dev/null can be closed without a thread.
+            with FileIO(os.devnull, "r+") as devnull, await self._start((devnull.fileno(),) * 3) as command:
                 return await command.wait(), {}
         logs = self._runner.paths(self._instance.qualified_name).logs
         names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
@@ -197,20 +198,23 @@ class ExecSession:
 
     async def _attach(self, streams: tuple[int, ...]) -> Command:
         """Start the command with the given stdin, stdout and stderr descriptors, and close them in the daemon."""
-        stdin, stdout, stderr = streams
         try:
-            variables = await self._environment()
-            spec = ExecSpec(
-                command=self._request.command,
-                streams=(stdin, stdout, stderr),
-                environment=variables,
-                directory=self._request.directory or variables.get("HOME", "/"),
-                user=self._request.user,
-                group=self._request.group,
-            )
-            return await self._runner.driver.exec(self._running, spec)
+            return await self._start(streams)
         finally:
             await close(self._threads, *set(streams))
+
+    async def _start(self, streams: tuple[int, ...]) -> Command:
+        stdin, stdout, stderr = streams
+        variables = await self._environment()
+        spec = ExecSpec(
+            command=self._request.command,
+            streams=(stdin, stdout, stderr),
+            environment=variables,
+            directory=self._request.directory or variables.get("HOME", "/"),
+            user=self._request.user,
+            group=self._request.group,
+        )
+        return await self._runner.driver.exec(self._running, spec)
 
     async def _environment(self) -> dict[str, str]:
         """Return the command's environment: defaults, overridden by the container's variables and then the request's.
