@@ -153,6 +153,7 @@ class _Daemon:
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
+                nursery.start_soon(garbage_collector.release_free_memory)
                 await self._wait_for_shutdown(node)
                 self._notifier.send("STOPPING=1", "STATUS=Shutting down")
                 if node.shutdown.is_set():

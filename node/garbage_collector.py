@@ -2,12 +2,17 @@
 
 import ctypes
 import gc
+from typing import NoReturn
+
+import trio
 
 _GC_THRESHOLDS = (5_000, 20, 10)
 """Arguments of `gc.set_threshold`. With the defaults, most collections find only the objects of current requests."""
 _MMAP_THRESHOLD, _TRIM_THRESHOLD = 2**20, 4 * 2**20
 """glibc's mmap threshold and trim threshold, in bytes."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_RELEASE_INTERVAL = 60.0
+"""Seconds between releases of the heap's free pages."""
 
 
 def tune_malloc() -> None:
@@ -19,6 +24,18 @@ def tune_malloc() -> None:
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD)
     libc.mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD)
+
+
+async def release_free_memory() -> NoReturn:
+    """Return the free pages inside glibc's heap to the operating system periodically, until cancelled.
+
+    glibc itself shrinks the heap only from its top. Small log entries that outlive large I/O buffers keep that from
+    happening, and a busy daemon's heap was half empty after half an hour. glibc has no event for this.
+    """
+    libc = ctypes.CDLL(None)
+    while True:
+        await trio.sleep(_RELEASE_INTERVAL)
+        await trio.to_thread.run_sync(libc.malloc_trim, 0)
 
 
 def freeze_startup_objects() -> None:
