@@ -14,11 +14,12 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from lxdnode.node.instances.records import pause_between_scans
 from tests.bench.api.measure import Results, log
 from tests.bench.footprint import Footprint
 from tests.harness.daemons import Cluster, Daemon, UnixConnection, within
@@ -60,12 +61,8 @@ def _pid(member: Daemon) -> int:
 
 
 def _cpu_seconds(member: Daemon) -> float:
-    """Return the CPU time of a daemon's current threads. /proc/PID/stat counts only whole ticks of 10 ms."""
-    nanoseconds = 0
-    for path in Path(f"/proc/{_pid(member)}/task").glob("*/schedstat"):
-        with suppress(OSError):
-            nanoseconds += int(path.read_text().split()[0])
-    return nanoseconds / 1e9
+    """Return the CPU time of a daemon with all its threads. /proc/PID/stat counts only whole ticks of 10 ms."""
+    return time.clock_gettime(~_pid(member) << 3 | 2)  # The clock that clock_getcpuclockid(3) returns.
 
 
 def _traffic_bytes(member: Daemon) -> int:
@@ -174,6 +171,7 @@ class _GrowingCluster:
         }
 
     def _wait_until_quiet(self) -> None:
+        time.sleep(pause_between_scans(len(self._containers), 0))  # The last DHCP leases are written that late.
         within(_TIMEOUT, "the members are idle", lambda: all(cpu < _QUIET for cpu, _ in self._rates(1).values()))
 
     def _idle_cost(self, leader: Daemon, seconds: float) -> Row:
