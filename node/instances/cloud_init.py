@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from lxdnode.node.instances.records import STATUS, Expanded, expand, overlay
+from lxdnode.node.instances.records import STATUS, Container, Expanded, Status, expand, overlay
 from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View
@@ -61,15 +61,33 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
         view: The database with the changed profile.
         previous: The profile before the change.
     """
-    affected = []
-    for id, container in containers_using(view, profile_id):
+    current = view.get(PROFILES, profile_id)
+    if current is None or _relevant_settings(current) == _relevant_settings(previous):
+        return []
+
+    def is_affected(id: str, container: Container) -> bool:
         profiles = (
             previous if profile == profile_id else view.get(PROFILES, profile) for profile in container.profiles
         )
         before = overlay([profile for profile in profiles if profile is not None], container.config, container.devices)
-        if differs(expand(view, id), *before):
+        return differs(expand(view, id), *before)
+
+    affected, known = [], dict[object, bool]()
+    for id, container in containers_using(view, profile_id):
+        volatile = (view.get(STATUS, id) or Status()).volatile
+        names = (item for item in volatile.items() if item[0].endswith(".name"))
+        key = (_relevant_settings(container), tuple(container.profiles), *names)
+        if key not in known:  # Expanding thousands of containers that are alike would stall the event loop.
+            known[key] = is_affected(id, container)
+        if known[key]:
             affected.append(id)
     return affected
+
+
+def _relevant_settings(record: Container | Profile) -> tuple[object, ...]:
+    """Return the settings of a container or profile on which `differs` depends."""
+    devices = ((name, device.get("type"), device.get("name")) for name, device in record.devices.items())
+    return (*map(record.config.get, _KEYS), *devices)
 
 
 def renew(tx: Tx, ids: Iterable[str]) -> None:

@@ -86,6 +86,7 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
         raise NodeError(str(error)) from None
     if changed != profile:
         tx.put(PROFILES, id, changed)
+    if changed.devices != profile.devices:
         _check_root_disks(tx, id)
     return id
 
@@ -95,7 +96,9 @@ def _check_root_disks(tx: Tx, id: str) -> None:
 
     Containers with a local root disk are skipped. Their errors are reported after the change is saved.
     """
-    for user, container in containers_using(tx, id):
+    users = containers_using(tx, id)
+    distinct = {(repr(one.devices), one.pool, *one.profiles): (user, one) for user, one in users}
+    for user, container in distinct.values():
         if any(is_root(device) for device in container.devices.values()):
             continue
         try:

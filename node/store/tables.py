@@ -5,6 +5,7 @@ Also maintains the indexes of names, references and claims on unique resources (
 
 import re
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Generic, TypeVar, get_args, get_origin
@@ -134,6 +135,9 @@ def names_group(kind: str, project: str = DEFAULT_PROJECT) -> str:
 
 
 _BATCH_SIZE = 200
+MAX_RECORD_EXPECTS = 1000
+"""A transaction that has read more records of one group requires the whole group to be unchanged instead. Listing
+them would exceed the size limit, for example for a profile with thousands of containers."""
 _INVALID_NAME = re.compile(r"^$|[\x00-\x1f\x7f]|(^|/)\.{0,2}/|(^|/)\.{1,2}$|[^/]{201}")
 """Matches names that cannot be used in a URL path or as a file name. One trailing slash is allowed, because image
 aliases use it.
@@ -330,6 +334,17 @@ class Tx(View):
         """Whether the transaction has nothing to commit."""
         return not self._writes and not self._events and self.level == self.state.level
 
+    def _preconditions(self) -> tuple[Expect | ExpectGroup, ...]:
+        if len(self._expects) <= MAX_RECORD_EXPECTS:
+            return tuple(self._expects.values())
+        large = [
+            group for group, count in Counter(key[:2] for key in self._expects).items() if count > MAX_RECORD_EXPECTS
+        ]
+        return (
+            *(expect for key, expect in self._expects.items() if key[:2] not in large),
+            *(ExpectGroup(table, group, self.state.group_revision(table, group)) for table, group in large),
+        )
+
     def transaction(self, requestor: str, request: str, member: int, id: str | None = None) -> Transaction:
         """Build the Raft transaction from the recorded reads, writes and events.
 
@@ -347,7 +362,7 @@ class Tx(View):
             at=time.time(),
             member=member,
             request=request,
-            expects=tuple(self._expects.values()),
+            expects=self._preconditions(),
             writes=tuple(_write(key, value) for key, value in self._writes.items()),
             events=tuple(self._events),
         )

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState
 from lxdnode.node.cluster_resources.records import MemberState
-from lxdnode.node.instances import placement
+from lxdnode.node.instances import cloud_init, placement
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
-from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, ChangedContainers, Container, Snapshot
+from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, ChangedContainers, Container, Snapshot, expand
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -124,6 +124,21 @@ async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypa
     monkeypatch.setattr(limits, "of_container", lambda instance: (next(calls), of_container(instance))[1])
     assert limits.usage(node.store.view(), "default")["limits.memory"] == (len(IDS) + 4) * 1000
     assert next(calls) == 2
+
+
+@pytest.mark.parametrize(
+    ("config", "devices", "affected"),
+    [({"user.note": "x"}, {}, []), ({"user.user-data": "x"}, {}, IDS[1:]), ({}, {"eth0": {"type": "nic"}}, IDS)],
+)
+async def test_profile_change_expands_one_of_alike_containers(
+    node: Any, monkeypatch: pytest.MonkeyPatch, config: dict[str, str], devices: dict[str, Any], affected: list[str]
+) -> None:
+    await put(node, CONTAINERS, "c0", Container(name="c0", member=1, profiles=["p"], config={"user.user-data": "own"}))
+    previous, calls = node.store.view().get(PROFILES, "p"), count()
+    await put(node, PROFILES, "p", Profile(name="p", config=config, devices=devices))
+    monkeypatch.setattr(cloud_init, "expand", lambda view, id: (next(calls), expand(view, id))[1])
+    assert cloud_init.affected_by_profile(node.store.view(), "p", previous) == sorted(affected)
+    assert next(calls) <= 2
 
 
 async def test_recovery_files_are_not_checked_when_another_member_sets_up_pool(node: Any) -> None:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
-from lxdnode.node.store.tables import Record, Table, Tx, View
+from lxdnode.node.store.tables import MAX_RECORD_EXPECTS, Record, Table, Tx, View
 from lxdnode.raft.fsm.state import RawRecord, State, apply
 from lxdnode.raft.fsm.transaction import Committed, Conflict
 
@@ -76,6 +76,20 @@ def test_second_concurrent_update_conflicts() -> None:
     second = apply(state, state.index + 1, [drafts[1].transaction("test", "TEST", 1)])
     assert isinstance(second.outcomes[0], Conflict)
     assert View(second.state).get(THINGS, "1") == Thing(name="one", config={"by": "0"})
+
+
+def test_many_reads_of_one_group_make_one_precondition() -> None:
+    state = with_thing()
+    reader, writer = Tx(state), Tx(state)
+    for number in range(MAX_RECORD_EXPECTS + 1):
+        reader.get(THINGS, str(number))
+    reader.find("thing", "one")
+    transaction = reader.transaction("test", "TEST", 1)
+    assert len(transaction.expects) == 2
+    commit(state, reader)
+    writer.delete(THINGS, "1")
+    state = commit(state, writer)
+    assert isinstance(apply(state, state.index + 1, [transaction]).outcomes[0], Conflict)
 
 
 def test_peek_adds_no_precondition() -> None:
