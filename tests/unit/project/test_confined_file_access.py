@@ -42,7 +42,7 @@ ALLOWED_CALLS = {
     "drivers/images/metadata.py: open": "a descriptor of Root's",
     "drivers/images/unpack.py: Path('/proc/self/uid_map').read_text": "the kernel's",
     "drivers/images/unpack.py: gzip.open": _TARBALL,
-    "drivers/images/unpack.py: trio.open_file": _TARBALL,
+    "drivers/images/unpack.py: open": _TARBALL,
     "drivers/storage/rsync.py: subprocess.run": "prints rsync's help",
     "drivers/storage/archive.py: file.write_bytes": _OWN,
     "drivers/storage/archive.py: open": _TARBALL,
