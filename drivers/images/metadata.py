@@ -69,12 +69,13 @@ async def read(archive: Path) -> Metadata:
         DriverError: The file is missing, too large or invalid.
     """
     kind = detect(archive)
-    text = await trio.to_thread.run_sync(_read_first_member, archive, kind)
-    return await trio.to_thread.run_sync(parse, await _search(archive, kind) if text is None else text)
+    if (leading := await trio.to_thread.run_sync(_parse_first_member, archive, kind)) is not None:
+        return leading
+    return await trio.to_thread.run_sync(parse, await _search(archive, kind))
 
 
-def _read_first_member(archive: Path, kind: Format) -> bytes | None:
-    """Return `metadata.yaml` if it is a small regular file at the start of a plain or gzip tarball, as is usual.
+def _parse_first_member(archive: Path, kind: Format) -> Metadata | None:
+    """Parse `metadata.yaml` if it is a small regular file at the start of a plain or gzip tarball, as is usual.
 
     That saves starting four programs. Only one header is parsed, and anything unusual or damaged is left to tar.
     """
@@ -92,8 +93,11 @@ def _read_first_member(archive: Path, kind: Format) -> bytes | None:
     except (zlib.error, tarfile.HeaderError):
         return None
     content = head[tarfile.BLOCKSIZE :]
-    is_complete = 0 <= member.size <= len(content) - tarfile.BLOCKSIZE
-    return content[: member.size] if member.name == NAME and member.type == tarfile.REGTYPE and is_complete else None
+    if (member.name, member.type) != (NAME, tarfile.REGTYPE) or not 0 <= member.size <= len(
+        content
+    ) - tarfile.BLOCKSIZE:
+        return None
+    return parse(content[: member.size])
 
 
 async def _search(archive: Path, kind: Format) -> bytes:

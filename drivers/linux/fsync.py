@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+_SYNC_FILE_RANGE_WRITE = 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -16,6 +17,11 @@ def sync_directory(directory: Path) -> None:
     """Flush a directory's created, renamed and deleted entries to disk. Syncing a file does not do that."""
     with _opened(directory, os.O_DIRECTORY) as descriptor:
         os.fsync(descriptor)
+
+
+def start_writeback(descriptor: int) -> None:
+    """Start writing a file's data to disk, so that a later fsync waits less. That fsync also reports any error."""
+    _libc.sync_file_range(descriptor, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
 
 
 def sync_device(device: Path) -> None:

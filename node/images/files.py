@@ -17,7 +17,9 @@ from typing import Self
 
 import trio
 
+from lxdnode.drivers.linux.fsync import start_writeback
 from lxdnode.node.errors import NodeError
+from lxdnode.node.trio_util import unwrap_exception_groups
 
 _BLOCK = 1 << 20
 """Bytes hashed and written per worker thread call. The thread handoff costs as much as hashing 256 KiB."""
@@ -134,10 +136,18 @@ class IncomingImage:
 
     async def finish(self) -> ImageFiles:
         """Flush all received data to disk, and return the temporary paths."""
+        async with self.finishing() as files:
+            return files
+
+    @asynccontextmanager
+    async def finishing(self) -> AsyncIterator[ImageFiles]:
+        """Like `finish`, but let the block read the complete files while they are being flushed to disk."""
         await self._flush()
-        for descriptor in self._open.values():
-            await trio.to_thread.run_sync(os.fdatasync, descriptor)
-        return self.files
+        with unwrap_exception_groups():
+            async with trio.open_nursery() as nursery:
+                for descriptor in self._open.values():
+                    nursery.start_soon(trio.to_thread.run_sync, os.fdatasync, descriptor)
+                yield self.files
 
     async def _flush(self) -> None:
         block, self._buffer = self._buffer, bytearray()
@@ -150,13 +160,15 @@ class IncomingImage:
         if part not in self._open:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             self._open[part] = os.open(self._path(part), flags, 0o644)
-        self._hash.update(block)
         self._size += len(block)
         if self._limit_size and self._size > shutil.disk_usage(self._directory).free:
             raise OSError(errno.ENOSPC, "the image would use more than half of the free disk space")
         left = memoryview(block)
         while left:
             left = left[os.write(self._open[part], left) :]
+        if len(block) >= _BLOCK:  # The disk works while this block is hashed and the next one arrives.
+            start_writeback(self._open[part])
+        self._hash.update(block)
 
     def check(self, expected: str) -> None:
         """Raise NodeError if `expected` is not empty and differs from the received image's fingerprint."""

@@ -117,9 +117,9 @@ class Images:
         Raises:
             NodeError: The image is invalid or already exists. Messages match LXD's.
         """
-        files = await incoming.finish()
-        incoming.check(options.expected)
-        fingerprint, image = incoming.fingerprint, await describe(files)
+        async with incoming.finishing() as files:
+            incoming.check(options.expected)
+            fingerprint, image = incoming.fingerprint, await describe(files)
         # The uploader may have split it differently than its author, and all projects share the files of a fingerprint.
         if options.expected or files.rootfs or not options.is_trusted:
             with interruptible():
