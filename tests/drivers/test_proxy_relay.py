@@ -4,6 +4,7 @@ import os
 import random
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,20 @@ async def test_stalled_connection_loses_nothing_and_delays_no_other(start_proxy:
             await stalled_server.send_all(b"after the half-close")
             await stalled_server.send_eof()
             assert await read_all(stalled) == b"after the half-close"
+
+
+async def test_server_that_is_sending_learns_that_its_client_is_gone(start_proxy: StartProxy, tmp_path: Path) -> None:
+    """The server reads only after it has sent everything, and the relay still holds data for it."""
+    async with await listening(socket.AF_UNIX, f"{tmp_path}/target") as target:
+        await start_proxy(Address("unix", f"{tmp_path}/entry", 0), Address("unix", f"{tmp_path}/target", 0))
+        client = await trio.open_unix_socket(tmp_path / "entry")
+        async with await target.accept() as server:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+            async with client:
+                await client.send_all(bytes(400_000))
+            with suppress(trio.BrokenResourceError):  # Where the relay's buffer takes everything, it closes at once.
+                await server.send_all(bytes(16 << 20))
+            assert await read_all(server) == bytes(400_000)
 
 
 async def test_symlinks_to_a_host_socket_are_followed_only_outside_pools(

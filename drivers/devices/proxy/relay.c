@@ -79,6 +79,7 @@ struct side {
     struct session *session;
     struct message *unsent; /* Received here, and not yet accepted by the other side. */
     bool ended;             /* Nothing more is relayed from here. */
+    bool discarding;        /* It has ended, but is still read. */
 };
 
 struct session {
@@ -343,6 +344,19 @@ static void end(struct side *source)
         shutdown(other(source)->watch.fd, SHUT_WR);
 }
 
+/* Ends a direction whose receiver is gone. A sender that stayed blocked might never read the other direction. */
+static void abandon(struct side *source)
+{
+    end(source);
+    source->discarding = true;
+}
+
+static void discard_chunk(struct side *source)
+{
+    ssize_t received = recv(source->watch.fd, buffer, sizeof buffer, 0);
+    source->discarding = received > 0 || (received < 0 && errno == EAGAIN);
+}
+
 /* Sends as much as the socket accepts, and leaves the rest in the message. Returns false on an error. */
 static bool send_some(int target, struct message *message)
 {
@@ -372,7 +386,7 @@ static bool hold(struct side *source, const struct message *message)
 static void send_unsent(struct side *source)
 {
     if (!send_some(other(source)->watch.fd, source->unsent))
-        end(source);
+        abandon(source);
     else if (!source->unsent->length)
         drop_unsent(source);
 }
@@ -397,13 +411,14 @@ static void relay_chunk(struct side *source)
     message.control_length = header.msg_controllen;
     if (!send_some(other(source)->watch.fd, &message) || (message.length && !hold(source, &message))) {
         close_passed_descriptors(&message);
-        end(source);
+        abandon(source);
     }
 }
 
 static bool wait_for_next_step(struct side *side)
 {
-    return wait_for(&side->watch, (side->ended || side->unsent ? 0 : EPOLLIN) | (other(side)->unsent ? EPOLLOUT : 0));
+    bool reads = side->ended ? side->discarding : !side->unsent;
+    return wait_for(&side->watch, (reads ? EPOLLIN : 0) | (other(side)->unsent ? EPOLLOUT : 0));
 }
 
 static void stream_ready(struct watch *watch, uint32_t events)
@@ -415,7 +430,7 @@ static void stream_ready(struct watch *watch, uint32_t events)
     if (!failed && other(side)->unsent && events & ~EPOLLIN)
         send_unsent(other(side));
     if (!failed && watch->events & EPOLLIN && events & ~EPOLLOUT)
-        relay_chunk(side);
+        side->ended ? discard_chunk(side) : relay_chunk(side);
     bool finished = session->server.ended && (session->client.ended || options.connect == UDP);
     if (failed || finished || !wait_for_next_step(side) || !wait_for_next_step(other(side)))
         close_session(session);
