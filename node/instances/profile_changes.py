@@ -50,6 +50,8 @@ class ProfileChanges:
         """Last applied version of each profile. Both the request and the reconciler deliver each change."""
         self._in_progress: dict[str, Profile | None] = {}
         """Newer profile versions that may be partly applied: in progress, failed for a container, or interrupted."""
+        self._sized = set(node.local_state.names(_SIZES))
+        """IDs of the profiles that may have an applied root disk size."""
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler for profile changes made on other members or while the daemon was down."""
@@ -105,7 +107,13 @@ class ProfileChanges:
         """
         # The running containers must be known, to apply changes made while the daemon was down.
         await self._runner.discovered.wait()
-        lock, record = f"profile:{profile}", self._node.store.view().get(PROFILES, profile)
+        view = self._node.store.view()
+        lock, record = f"profile:{profile}", view.get(PROFILES, profile)
+        is_busy = profile in self._in_progress or self._node.locks.holder(lock)
+        has_size = profile in self._sized or _root_size(record)
+        if not (is_busy or has_size or view.users(PROFILES.reference(profile))):
+            self._mark_applied(profile, record)  # Nothing to do, as after creating or deleting a profile.
+            return
         if self._node.locks.holder(lock) and record and record != self._in_progress.get(profile):
             self._start_updates(profile, record)  # The previous change may be blocked for a long time.
         async with self._node.locks.hold(lock, "apply"):
@@ -144,6 +152,9 @@ class ProfileChanges:
             raise NodeError("\n".join(failed))
         if is_resized:
             self._save_applied_size(profile, size)
+        self._mark_applied(profile, record)
+
+    def _mark_applied(self, profile: str, record: Profile | None) -> None:
         if self._in_progress.get(profile) == record:
             self._in_progress.pop(profile, None)
         if record is None:
@@ -158,9 +169,11 @@ class ProfileChanges:
 
     def _save_applied_size(self, profile: str, size: str) -> None:
         if size:
+            self._sized.add(profile)
             self._node.local_state.put(_SIZES, profile, _Size(size))
         else:
             self._node.local_state.delete(_SIZES, profile)
+            self._sized.discard(profile)
 
 
 def _root_size(profile: Profile | None) -> str:

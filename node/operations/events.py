@@ -171,7 +171,7 @@ class Events:
     async def follow(self, history: History, log: RaftNode) -> None:
         """Publish the lifecycle events of each transaction as it is applied, until cancelled."""
         async for item in history.replay(log, log.state.index):
-            for message in lifecycle(item):
+            for message in lifecycle(item) if self._listeners else ():
                 self._broadcast("lifecycle", message, clients_only=True)
 
 
