@@ -217,6 +217,9 @@ class Consensus(syncobj.SyncObj):  # type: ignore[misc]
         if not led:
             self._inflight.clear()  # Those entries may be truncated and never acknowledged.
             self.needs_snapshot.clear()
+            if now <= self.election_at():
+                self._SyncObj__applyLogEntries()  # The rest of pysyncobj's tick would do nothing.
+                return
         self.doTick(0)
         if led and not self.is_leader:
             self.postpone_election(now)  # Otherwise the stale deadline triggers an election at once.

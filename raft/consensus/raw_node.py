@@ -189,7 +189,8 @@ class RawNode:
     @property
     def has_peers(self) -> bool:
         """Whether the cluster has another member, voting or not."""
-        return len(self.journal.members.all) > 1
+        members = self.journal.members
+        return len(members.voters) + len(members.learners) > 1
 
     def _next_step(self, now: float) -> float:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
