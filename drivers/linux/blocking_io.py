@@ -5,7 +5,8 @@ cannot starve other containers or the daemon.
 """
 
 import os
-from collections.abc import Callable, Hashable, Sequence
+from collections import deque
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
@@ -20,6 +21,10 @@ _MAX_THREADS = 8
 _TIMEOUT = 30.0
 """Seconds to wait for a blocking call."""
 _limiters: dict[Hashable, trio.CapacityLimiter] = {}
+_MAX_SHARED_THREADS = 4
+"""Maximum threads that `run_until_blocked` uses, including those that containers keep blocked."""
+_shared_limiter = trio.lowlevel.RunVar[trio.CapacityLimiter | None]("shared_limiter", default=None)
+K = TypeVar("K")
 T = TypeVar("T")
 
 
@@ -45,6 +50,42 @@ async def run_blocking(container: Hashable, work: Callable[..., T], *arguments: 
             work, *arguments, abandon_on_cancel=True, limiter=thread_limiter(container)
         )
     raise DriverError(f"The container did not respond within {_TIMEOUT:g} seconds")
+
+
+async def run_until_blocked(calls: Mapping[K, Callable[[], T]], patience: float) -> dict[K, T]:
+    """Run calls for many containers in one worker thread, which is much cheaper than a thread switch for each.
+
+    The remaining calls are skipped once none has finished for `patience` seconds, and all are if no thread is free.
+
+    Returns:
+        The results by key. The caller repeats the calls that failed or were skipped, through `run_blocking`.
+    """
+    if (limiter := _shared_limiter.get()) is None:
+        _shared_limiter.set(limiter := trio.CapacityLimiter(_MAX_SHARED_THREADS))
+    pending, results = deque(calls.items()), dict[K, T]()
+
+    def work() -> None:
+        with suppress(IndexError):
+            while True:
+                key, call = pending.popleft()
+                with suppress(OSError, DriverError):
+                    results[key] = call()
+
+    async def cancel_when_blocked(scope: trio.CancelScope) -> None:
+        left = None
+        while left != (left := len(pending)):  # noqa: ASYNC110 - an event for each call would cost the thread switch
+            await trio.sleep(patience)
+        scope.cancel()
+
+    if pending and limiter.available_tokens:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_blocked, nursery.cancel_scope)
+            try:
+                await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
+            finally:
+                pending.clear()
+            nursery.cancel_scope.cancel()
+    return results.copy()
 
 
 async def open_files(container: Hashable, work: Callable[[], T], descriptors: Callable[[T], Sequence[int]]) -> T:

@@ -3,8 +3,9 @@
 For a listing (API extension `container_full`), all members are queried in parallel.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import structlog
@@ -13,11 +14,12 @@ import trio
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import usage
-from lxdnode.drivers.linux.blocking_io import run_blocking
+from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS, STATUS_CODES, STOPPED, Expanded, displayed_state, expand
+from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
@@ -37,11 +39,17 @@ States = dict[str, Any]
 _NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
 
 
-async def read(runner: Runner, instance: Expanded, host_interfaces: dict[int, str] | None = None) -> dict[str, Any]:
+async def read(
+    runner: Runner,
+    instance: Expanded,
+    host_interfaces: dict[int, str] | None = None,
+    usages: Mapping[ContainerHandle, usage.Usage] | None = None,
+) -> dict[str, Any]:
     """Return the API state object of a container on this member.
 
     Args:
         host_interfaces: The host's interface names by index, if already known.
+        usages: The resource usage of the containers for which it has already been read.
     """
     live = runner.live(instance.id)
     status = displayed_state(instance, runner.state(instance.id))
@@ -51,7 +59,7 @@ async def read(runner: Runner, instance: Expanded, host_interfaces: dict[int, st
         with suppress(DriverError, OSError, NodeError):  # Its volume is being created, moved or deleted.
             empty["disk"] = await _disk(runner, instance)
         return state | empty
-    used = await run_blocking(instance.id, usage.read, live.running.init, live.running.groups, runner.layout)
+    used = usages[live] if usages and live in usages else await run_blocking(instance.id, _read_usage, runner, live)
     if host_interfaces is None:
         host_interfaces = await trio.to_thread.run_sync(interface_names)
     return state | {
@@ -67,6 +75,10 @@ async def read(runner: Runner, instance: Expanded, host_interfaces: dict[int, st
         "pid": live.running.init.pid,
         "processes": used.processes,
     }
+
+
+def _read_usage(runner: Runner, live: ContainerHandle) -> usage.Usage:
+    return usage.read(live.running.init, live.running.groups, runner.layout)
 
 
 async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
@@ -106,8 +118,10 @@ async def local_states(node: Node, runner: Runner, view: View, project: str | No
     """
     host_interfaces = await trio.to_thread.run_sync(interface_names)
     containers = view.all(CONTAINERS) if project is None else view.in_project(CONTAINERS, project)
-    ids = (id for id, container in containers if container.member == node.member)
-    return await read_each(ids, lambda id: read(runner, expand(view, id), host_interfaces))
+    ids = [id for id, container in containers if container.member == node.member]
+    running = (live for live in map(runner.live, ids) if live and live.running.alive)
+    usages = await run_until_blocked({live: partial(_read_usage, runner, live) for live in running}, _SLOT_TIMEOUT)
+    return await read_each(ids, lambda id: read(runner, expand(view, id), host_interfaces, usages))
 
 
 async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]]) -> dict[str, T]:
