@@ -26,6 +26,8 @@ logger = structlog.get_logger(__name__)
 
 _DEBOUNCE = 0.5
 """Seconds for which notifications are coalesced. One container start produces a dozen."""
+_PAUSE_PER_PORT = 0.005
+"""Seconds to pause after a check for each running container's NIC. Every start and stop causes a check of them all."""
 _MIN_BACKOFF, _MAX_BACKOFF = 1.0, 300.0
 """Initial and maximum seconds between repairs of one network. The delay doubles while the damage keeps recurring."""
 _BACKOFF_RESET = 60.0
@@ -97,6 +99,7 @@ class NetworkRepairer:
                     await self._check(containers)
                 except (DriverError, OSError) as error:
                     logger.warning("failed to inspect the host's networks", error=str(error))
+                await trio.sleep(_PAUSE_PER_PORT * sum(1 for _ in containers.bridged()))
 
     async def _watch_notifications(self, notices: AsyncIterator[None], of_rules: bool) -> None:
         async for _ in notices:

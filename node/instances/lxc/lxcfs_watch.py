@@ -52,9 +52,9 @@ class LxcfsWatcher:
             while True:
                 await trio.sleep(_POLL_INTERVAL)
                 await self.check()
-                for live in running.values():
+                for live in [live for live in running.values() if live.attached_devices.get(LXCFS) != self._current]:
                     is_due = trio.current_time() >= self._failed.get(live.running.name, (0.0, 0.0))[0]
-                    if live.attached_devices.get(LXCFS) != self._current and is_due and not live.lock.locked():
+                    if is_due and not live.lock.locked():
                         nursery.start_soon(self._remount, spawner, live)
 
     async def check(self) -> None:
