@@ -7,7 +7,7 @@ import errno
 import os
 import signal
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -257,8 +257,8 @@ class ContainerCgroups:
                 _write(directory / state, thawed)
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove the named cgroups from every hierarchy of this host."""
-        remove(self._layout, names)
+        """Remove the named cgroups from every hierarchy: at its top, and next to this container's if that is lower."""
+        _remove_from({path.parent for path in self._paths.values()} | self._layout.mounts(), names)
 
     @property
     def frozen(self) -> bool:
@@ -321,9 +321,12 @@ def remove(layout: Layout, names: Iterable[str]) -> None:
     Raises:
         DriverError: A cgroup could not be removed.
     """
+    _remove_from(layout.mounts(), names)
+
+
+def _remove_from(parents: Collection[Path], names: Iterable[str]) -> None:
     deadline = time.monotonic() + scaled_timeout(_EMPTY_TIMEOUT)
-    mounts = layout.mounts()
-    for top in (f"{mount}/{name}" for name in names for mount in mounts):
+    for top in (f"{parent}/{name}" for name in names for parent in parents):
         if os.access(top, os.F_OK):
             _remove_below(Path(top), deadline)
             _remove_when_empty(top, None, deadline)

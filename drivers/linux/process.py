@@ -123,6 +123,14 @@ def parent(pid: int) -> int | None:
         return None
 
 
+def is_busy(pid: int) -> bool:
+    """Return whether a process is runnable or in uninterruptible sleep, rather than waiting for an outside event."""
+    try:
+        return Path(f"/proc/{pid}/status").read_bytes().partition(b"\nState:\t")[2][:1] in (b"R", b"D")
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def has_signal_handler(pid: int, number: int) -> bool:
     """Return whether a process has installed a handler for a signal. Raises OSError if it no longer exists."""
     mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigCgt:")[2].split(maxsplit=1)[0]

@@ -28,6 +28,7 @@ from lxdnode.drivers.linux.process import (
     Process,
     children,
     has_signal_handler,
+    is_busy,
     parent,
     pids,
     read_strings,
@@ -136,10 +137,8 @@ class RunningContainer:
             if self.init.alive:
                 await self._kill_others()
             await self._await_init()
-            with trio.move_on_after(
-                min(scaled_timeout(_KILL_STEP_TIMEOUT), limit / 2)
-            ):  # The monitor runs the stop hooks.
-                await self.monitor.wait()
+            with trio.move_on_after(limit / 2):
+                await self._await_monitor()
             # Any local user can block the monitor by passing a lingering connection to its socket.
             self.monitor.signal(signal.SIGKILL)
             await self.monitor.wait()
@@ -147,6 +146,17 @@ class RunningContainer:
         raise DriverError(
             f"Failed to kill container {self.name}: init {self.init.pid} did not exit within {limit:.0f} seconds"
         )
+
+    async def _await_monitor(self) -> None:
+        """Wait for the monitor to run the stop hooks and exit: briefly, or for as long as it is busy in the kernel.
+
+        When hundreds of containers stop, their monitors queue there for seconds to delete their interfaces.
+        """
+        while True:
+            with trio.move_on_after(scaled_timeout(_KILL_STEP_TIMEOUT)):
+                await self.monitor.wait()
+            if not self.monitor.alive or not is_busy(self.monitor.pid):
+                return
 
     async def _kill_others(self) -> None:
         """Kill all processes in the container's cgroup, for when init does not exit after SIGKILL.

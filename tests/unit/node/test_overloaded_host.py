@@ -12,6 +12,7 @@ import trio
 import trio.testing
 
 from lxdnode.drivers.linux import timeouts
+from lxdnode.drivers.lxc import containers
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
 from lxdnode.node.instances.running import address_conflicts
@@ -22,7 +23,7 @@ from lxdnode.node.members import peers
 async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, float]) -> set[str]:
     """Return the containers whose state is listed, given the `seconds` that reading each one takes."""
 
-    async def read(_runner: object, id: str, _outside: object) -> dict[str, Any]:
+    async def read(_runner: object, id: str, _outside: object, _usages: object) -> dict[str, Any]:
         await trio.sleep(seconds[id])
         return {}
 
@@ -34,7 +35,7 @@ async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, flo
     monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(return_value={}))
     node = Mock(member=1, **{"members.reachable.return_value": {1}})
     view = Mock(**{"all.return_value": [(id, SimpleNamespace(member=1)) for id in seconds]})
-    return set((await states.states_by_member(node, Mock(), view, {1}))[1])
+    return set((await states.states_by_member(node, Mock(live=lambda _id: None), view, {1}))[1])
 
 
 async def test_list_of_300_slow_containers_is_complete(
@@ -121,3 +122,31 @@ def test_addresses_of_a_running_container_are_derived_once_per_change(monkeypatc
     assert [guard.held(), guard.held(), derive.call_count] == [{}, {}, 1]
     live.attached_devices["eth0"] = Mock()
     assert [guard.held(), derive.call_count] == [{}, 2]
+
+
+@pytest.mark.parametrize(("is_busy", "exits_after", "waited"), [(True, 9, 9), (True, math.inf, 15), (False, 9, 2)])
+async def test_monitor_that_queues_in_the_kernel_is_given_time_to_clean_up(
+    autojump_clock: trio.testing.MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    is_busy: bool,
+    exits_after: float,
+    waited: float,
+) -> None:
+    class Monitor:
+        pid, exits_at = 7, trio.current_time() + exits_after
+
+        @property
+        def alive(self) -> bool:
+            return trio.current_time() < self.exits_at
+
+        def signal(self, _number: int) -> None:
+            self.exits_at = trio.current_time()
+
+        async def wait(self) -> None:
+            await trio.sleep_until(self.exits_at)
+
+    monkeypatch.setattr(containers, "scaled_timeout", lambda idle: idle)
+    monkeypatch.setattr(containers, "is_busy", lambda _pid: is_busy)
+    init, started = Mock(alive=False, wait=AsyncMock()), trio.current_time()
+    await containers.RunningContainer("c1", init, cast(Any, Monitor()), Mock(frozen=False), Path(), 0).kill()
+    assert trio.current_time() - started == pytest.approx(waited)
