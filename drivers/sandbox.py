@@ -139,18 +139,23 @@ def _sandbox_command(
     # Ubuntu's profile for bwrap denies all capabilities to its children, also root's: tar could not set owners.
     unconfined = apparmor.without_profile("bwrap")
     args = ["prlimit", f"--data={_MEMORY_LIMIT}", *unconfined, *_BWRAP, *(_PROC if has_proc else _EMPTY_PROC)]
-    try:
+    with ExitStack() as opened:
+
+        def add(descriptor: int) -> str:
+            descriptors.append(descriptor)
+            opened.callback(os.close, descriptor)
+            # Occupy the next number. If it passes adjacent ones, Python 3.11's subprocess cannot use close_range(2),
+            # and lists all descriptors in /proc instead. That takes 20 ms on a host with 300 containers.
+            opened.callback(os.close, _open(Path("/")))
+            return str(descriptor)
+
         for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
             for name, path in trees.items():
-                descriptors.append(_open(path))
-                args += [option, str(descriptors[-1]), name]
-        descriptors.append(os.memfd_create("filter"))
-        os.pwrite(descriptors[-1], bpf_filter, 0)
+                args += [option, add(_open(path)), name]
         args += ["--remount-ro", "/"]  # The root is a tmpfs that uses host memory.
-        yield [*args, "--seccomp", str(descriptors[-1]), "--"], descriptors
-    finally:
-        for descriptor in descriptors:
-            os.close(descriptor)
+        args += ["--seccomp", add(os.memfd_create("filter")), "--"]
+        os.pwrite(descriptors[-1], bpf_filter, 0)
+        yield args, descriptors
 
 
 def _open(path: Path) -> int:
