@@ -13,14 +13,14 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
-from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand, profile_users
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
-from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
@@ -87,14 +87,12 @@ class ProfileChanges:
         with trio.move_on_after(_APPLY_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(apply_here)
-                for number in self._members_with(profile) & self._node.members.reachable() - {self._node.member}:
+                users = await _containers_using(self._node.store.view(), profile)
+                members = {container.member for container in users.values()}
+                for number in members & self._node.members.reachable() - {self._node.member}:
                     nursery.start_soon(apply_on_member, number)
         if failed:
             raise NodeError("\n".join([_NOT_APPLIED, *failed]))
-
-    def _members_with(self, profile: str) -> set[int]:
-        """Return the IDs of the members that have containers using a profile."""
-        return {container.member for _, container in containers_using(self._node.store.view(), profile)}
 
     async def apply(self, profile: str, *, check: bool = False) -> None:
         """Apply the current version of a profile to the local containers that use it.
@@ -125,7 +123,7 @@ class ProfileChanges:
         The updates run concurrently, because container root can stall the update of its own container.
         """
         self._in_progress[profile] = record
-        ids = (id for id, _container in containers_using(self._node.store.view(), profile))
+        ids = profile_users(self._node.store.view(), profile)
         return {id: self._runner.update(id) for id in ids if self._runner.live(id)}
 
     async def _apply(self, profile: str, check: bool) -> None:
@@ -135,9 +133,9 @@ class ProfileChanges:
         updates = self._start_updates(profile, record) if is_new else {}
         size = _root_size(record)
         is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
-        async for id, container in Sliced(containers_using(view, profile)):
-            if container.member != self._node.member:
-                continue
+        users = await _containers_using(view, profile)
+        local = [(id, container) for id, container in users.items() if container.member == self._node.member]
+        async for id, container in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
                 if check:
                     db.check_with_profiles(view, id, self._runner.host)
@@ -174,6 +172,12 @@ class ProfileChanges:
         else:
             self._node.local_state.delete(_SIZES, profile)
             self._sized.discard(profile)
+
+
+async def _containers_using(view: View, profile: str) -> dict[str, Container]:
+    """Return the records of the containers that use a profile, by ID. There may be thousands."""
+    ids = Sliced(profile_users(view, profile))
+    return {id: container async for id in ids if (container := view.get(CONTAINERS, id))}
 
 
 def _root_size(profile: Profile | None) -> str:

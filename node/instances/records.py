@@ -281,6 +281,12 @@ def overlay(
     return expanded | dict(config), expanded_devices | {name: dict(entry) for name, entry in devices.items()}
 
 
+def profile_users(view: View, profile_id: str) -> Iterator[str]:
+    """Yield the IDs of the containers that use a profile, without reading their records."""
+    users = (user.partition(":") for user in view.users(PROFILES.reference(profile_id)))
+    return (id for kind, _, id in users if kind == KIND)
+
+
 def pause_between_scans(count: int, minimum: float) -> float:
     """Return the seconds that a background task pauses after it has scanned `count` containers.
 
@@ -320,8 +326,7 @@ class ChangedContainers:
             if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name):
                 self._pending.add(group or name)
             elif table == PROFILES.name:
-                users = (user.partition(":") for user in view.users(PROFILES.reference(name)))
-                self._pending.update(id for kind, _, id in users if kind == KIND)
+                self._pending.update(profile_users(view, name))
         self._log, self._index = log, view.state.index
         return self._drain()
 

@@ -23,6 +23,7 @@ from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import Sliced, take_turn
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -118,7 +119,7 @@ async def local_states(node: Node, runner: Runner, view: View, project: str | No
     """
     host_interfaces = await trio.to_thread.run_sync(interface_names)
     containers = view.all(CONTAINERS) if project is None else view.in_project(CONTAINERS, project)
-    ids = [id for id, container in containers if container.member == node.member]
+    ids = [id async for id, container in Sliced(containers) if container.member == node.member]
     running = (live for live in map(runner.live, ids) if live and live.running.alive)
     usages = await run_until_blocked({live: partial(_read_usage, runner, live) for live in running}, _SLOT_TIMEOUT)
     return await read_each(ids, lambda id: read(runner, expand(view, id), host_interfaces, usages))
@@ -166,9 +167,9 @@ async def states_by_member(
 
     async def query(number: int) -> None:
         try:
-            by_member[number] = (
-                await node.peers.query(number, PATH if project is None else f"{PATH}?project={project}")
-            ).metadata()
+            response = await node.peers.query(number, PATH if project is None else f"{PATH}?project={project}")
+            await take_turn()  # Many responses arrive together, and decoding a large one takes milliseconds.
+            by_member[number] = response.metadata()
         except NodeError as error:
             logger.warning("omitting a member's container states from listing", member=number, error=str(error))
 

@@ -10,7 +10,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError
-from lxdnode.node.instances.records import CONTAINERS, Container, expand
+from lxdnode.node.instances.records import CONTAINERS, Container, expand, profile_users
 from lxdnode.node.networks.records import find_network
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
@@ -111,8 +111,7 @@ def _check_root_disks(tx: Tx, id: str) -> None:
 
 def containers_using(view: View, id: str) -> list[tuple[str, Container]]:
     """Return (ID, record) for each container that uses a profile, sorted by project and name."""
-    users = (user.partition(":") for user in view.users(PROFILES.reference(id)))
-    containers = [(id, view.get(CONTAINERS, id)) for kind, _, id in users if kind == "container"]
+    containers = [(user, view.get(CONTAINERS, user)) for user in profile_users(view, id)]
     existing = [(id, container) for id, container in containers if container is not None]
     return sorted(existing, key=lambda pair: (pair[1].project, pair[1].name))
 

@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node.errors import error_message
 from lxdnode.node.instances.backups import format as backup_format
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Container, expand
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Container, expand, profile_users
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.records import PROFILES
@@ -93,7 +93,7 @@ class RecoveryWriter:
         if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name):
             containers = [group or id]
         elif table == PROFILES.name:
-            containers = [user.partition(":")[2] for user in view.users(PROFILES.reference(id))]
+            containers = list(profile_users(view, id))
         elif table == POOLS.name:  # The pool may have been unavailable until now.
             if (pool := view.get(POOLS, id)) is None:
                 yield self._write_volumes, id
