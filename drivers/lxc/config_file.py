@@ -56,18 +56,14 @@ the daemon is gone. LXC prepends `exec` and appends arguments, so only one shell
 """
 
 _RETURN_HOOK = (
-    f"2>&1; for note in {{devices}}/{PHYSICAL_NIC_KIND}.*; do "
-    'test -e "$note" && exec env PYTHONPATH={package} {python} -P -m lxdnode.drivers.devices.nic.physical '
-    '{devices} "$LXC_NET_NS"; done; true #'
+    f'for note in "$0"/{PHYSICAL_NIC_KIND}.*; do test -e "$note" && '
+    'exec env PYTHONPATH="$2" "$1" -P -m lxdnode.drivers.devices.nic.physical "$0" "$LXC_NET_NS"; done; true'
 )
-"""Stop hook that returns physical NICs to the host while liblxc still holds the network namespace.
-
-Like the start barrier, it gives LXC's `exec` only a redirection, and so runs in the shell that LXC has started.
-"""
+"""Stop hook that returns physical NICs to the host while liblxc still holds the network namespace."""
 
 _STOP_HOOK = (
-    '2>&1; read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
-    'test "${{stat##* }}" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > {stopped}; test "$LXC_TARGET" != reboot #'
+    'read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
+    'test "${stat##* }" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
 )
 """Post-stop hook that records whether the container stopped or asked for a reboot.
 
@@ -214,10 +210,9 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield f"lxc.cgroup.dir.monitor = {monitor}"
     yield f"lxc.cgroup.dir.monitor.pivot = {PIVOT}"
     yield "lxc.hook.version = 1"
-    paths = (configuration.stopped, configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
-    stopped, devices, python, package = (shlex.quote(str(path)) for path in paths)
-    yield f"lxc.hook.stop = {_RETURN_HOOK.format(devices=devices, python=python, package=package)}"
-    yield f"lxc.hook.post-stop = {_STOP_HOOK.format(stopped=stopped)}"
+    paths = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
+    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, paths))}"
+    yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
 
 
 def cgroup_names(group: str) -> tuple[str, str, str]:

@@ -23,7 +23,7 @@ def executed(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monke
     """A file that lists the helper programs that were run."""
     directory = tmp_path_factory.mktemp("programs")
     (log := directory / "log").touch()
-    for name in ("newuidmap", "newgidmap", "sh", "unshare"):
+    for name in ("newuidmap", "newgidmap", "unshare"):
         (directory / name).write_text(f'#!/bin/sh\necho {name} >> {log}\nexec {shutil.which(name)} "$@"\n')
         (directory / name).chmod(0o4755)  # liblxc ignores a newuidmap that is not privileged.
     monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
