@@ -72,7 +72,7 @@ def compare(ours: Iterable[Path], baseline: Iterable[Path]) -> dict[str, Compari
 def format_figure(value: float | None, unit: str = "") -> str:
     """Format a figure with about three significant digits."""
     if value is None:
-        return "–"  # noqa: RUF001
+        return "–"
     digits = 0 if abs(value) >= 100 or (not unit and isinstance(value, int)) else 1 if abs(value) >= 10 else 2
     return f"{value:,.{digits}f}{'' if unit in ('', '%', '/s') else ' '}{unit}"
 
