@@ -77,9 +77,6 @@ class _ForwardingConnection(HTTPConnection):
         relaying = partial(relay, app.links, response, scope, send, last)
         if request.method != "GET":
             return await relaying()
-        if not scope["lxdnode.body"].is_empty:
-            # Ansible sends a body with every request, and only one task at a time can read the connection.
-            await request.body(request.limit)
         return await request.while_connected(relaying) is not False
 
 

@@ -86,7 +86,7 @@ class Body:
         return self._buffered
 
     async def wait_disconnected(self) -> None:
-        """Wait until the client disconnects, discarding the unread part of the body."""
+        """Wait until the client disconnects. The body must be empty or have been read."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
 
@@ -366,7 +366,14 @@ class ApiRequest:
             yield
 
     async def while_connected(self, function: Callable[[], Awaitable[T]]) -> T | None:
-        """Run `function` and return its result, or return None if the client disconnects or the daemon stops first."""
+        """Run `function` and return its result, or return None if the client disconnects or the daemon stops first.
+
+        Raises:
+            TooLarge: The request body exceeds the caller's size limit.
+        """
+        if not self._body.is_empty:
+            # Ansible sends a body even with a GET. Watching the connection would consume it before it is forwarded.
+            await self.body(self.limit)
         return await run_until(function, self._body.wait_disconnected, self._shutting_down.wait)
 
     @property
