@@ -4,6 +4,7 @@ import json
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +54,8 @@ def record(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Recorder]:
             for monitor, start in zip(monitors, starts, strict=True)
         )
         assert sorted(map(summary, remote)) == sorted(map(summary, local))
-        messages += local
+        # lxc prints each event from its own goroutine, so close events may be swapped.
+        messages += sorted(local, key=lambda message: datetime.fromisoformat(message["timestamp"]))
 
     with Monitor(cluster[1], "lifecycle", poke) as first, Monitor(cluster[2], "lifecycle", poke) as second:
         monitors = [first, second]
