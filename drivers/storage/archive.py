@@ -18,6 +18,7 @@ from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.storage import block_volume_files, tar_transfer
 
 INDEX, BACKUP_YAML = "backup/index.yaml", "backup/container/backup.yaml"
@@ -256,7 +257,7 @@ async def convert_squashfs(archive: Path) -> None:
         await _convert(archive, plain, "sqfs2tar")
         await trio.Path(plain).replace(archive)
     finally:
-        plain.unlink(missing_ok=True)
+        large_files.unlink(plain)
 
 
 async def _convert(archive: Path, target: Path, *command: str) -> None:

@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import fsync, inode_flags, mountinfo
+from lxdnode.drivers.linux import fsync, inode_flags, large_files, mountinfo
 from lxdnode.drivers.storage.base import Freezer, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import EXACT_TIMES, VANISHED, Destination
@@ -276,6 +276,6 @@ def _remove_emptied(path: Path) -> None:
         if is_directory(path):
             path.rmdir()
         else:
-            path.unlink(missing_ok=True)
+            large_files.unlink(path)
     except OSError as error:
         raise DriverError(f"Failed to remove {path}: {error.strerror}") from None

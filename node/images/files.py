@@ -17,6 +17,7 @@ from typing import Self
 
 import trio
 
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.linux.fsync import start_writeback
 from lxdnode.node.errors import NodeError
 from lxdnode.node.trio_util import unwrap_exception_groups
@@ -59,7 +60,7 @@ def remove(directory: Path, fingerprint: str) -> None:
     The metadata file is removed first, because its existence marks the image as present.
     """
     for part in PARTS:
-        (directory / f"{fingerprint}{_SUFFIX[part]}").unlink(missing_ok=True)
+        large_files.unlink(directory / f"{fingerprint}{_SUFFIX[part]}")
 
 
 class IncomingImage:
@@ -123,7 +124,7 @@ class IncomingImage:
             os.close(descriptor)
         self._open.clear()
         for part in PARTS:
-            self._path(part).unlink(missing_ok=True)
+            large_files.unlink(self._path(part))
 
     async def write(self, part: str, chunk: bytes) -> None:
         """Append bytes to a part of the image."""
@@ -192,4 +193,4 @@ class IncomingImage:
 def remove_partial(directory: Path) -> None:
     """Remove partly received images left by a previous daemon process."""
     for path in directory.glob(".incoming-*"):
-        path.unlink()
+        large_files.unlink(path)

@@ -12,6 +12,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers.linux import large_files
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.state import Node
@@ -76,7 +77,7 @@ def _expire(directory: Path, known: bool, now: float) -> None:
         return
     for file in directory.iterdir():
         if file.name != _KEPT_FILE and file.is_file() and file.lstat().st_mtime < now - _MAX_FILE_AGE:
-            file.unlink(missing_ok=True)
+            large_files.unlink(file)
 
 
 def _last_change(directory: Path) -> float:

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
@@ -257,7 +258,7 @@ class Volumes:
         """Delete a volume's snapshots, backups and record after its own data was removed."""
         await self.snapshots.remove_all(id)
         for backup, _record in self._node.store.view().all(VOLUME_BACKUPS, id):
-            volume_backup_path(self._node.directory, backup).unlink(missing_ok=True)
+            large_files.unlink(volume_backup_path(self._node.directory, backup))
         request = f"delete record of volume {self._name(pool_id, id)}"
         await self._transact(requestor, request, lambda tx: volumes_db.delete_records(tx, pool_id, id))
 

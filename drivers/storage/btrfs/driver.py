@@ -16,6 +16,7 @@ import trio
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import parse_size, without_empty
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device, fsutil
 from lxdnode.drivers.storage.base import (
@@ -144,7 +145,7 @@ class Btrfs(Dir, StreamingDriver):
         await self.unmount()
         if self._uuid:
             await backing_filesystem.wipe(self._uuid)
-        self._file.unlink(missing_ok=True)
+        large_files.unlink(self._file)
 
     async def mount(self) -> None:
         """Mount the pool, or remount it with the current `btrfs.mount_options`.

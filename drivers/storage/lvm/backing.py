@@ -10,6 +10,7 @@ from pathlib import Path
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import loop_file_path
@@ -190,7 +191,7 @@ class LvmBacking:
 
     async def _remove_file(self) -> None:
         await self.detach()
-        self._file.unlink(missing_ok=True)
+        large_files.unlink(self._file)
 
     async def rename(self, thin_pool: str) -> None:
         """Rename the volume group and its thin pool to match the configuration."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from lxdnode.drivers.command import retry_while_busy, run
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import DIRECTORIES, loop_file_path
@@ -221,7 +222,7 @@ class ZfsBacking:
 
     def _remove_file(self) -> None:
         if self._is_loop_backed:
-            self._file.unlink(missing_ok=True)
+            large_files.unlink(self._file)
 
     async def attach(self) -> None:
         """Import the zpool if necessary, such as after a reboot. Does nothing if it does not exist."""

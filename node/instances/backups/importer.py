@@ -16,6 +16,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import Invalid, NodeError, NotFound
@@ -51,8 +52,8 @@ class Tarball:
 
     def discard(self) -> None:
         """Remove the tarball and its decompressed copy."""
-        self.path.unlink(missing_ok=True)
-        self.decompressed_path.unlink(missing_ok=True)
+        large_files.unlink(self.path)
+        large_files.unlink(self.decompressed_path)
 
     async def decompress(self) -> Path:
         """Return the path of the uncompressed tarball, decompressing it first if necessary."""
@@ -81,10 +82,10 @@ async def receive(directory: Path, chunks: AsyncIterator[bytes]) -> Tarball:
             raise Invalid("Backup is missing index.yaml")
         return Tarball(path, await trio.to_thread.run_sync(backup_format.read_index, text))
     except DriverError as error:
-        path.unlink(missing_ok=True)
+        large_files.unlink(path)
         raise Invalid(str(error)) from None
     except BaseException:
-        path.unlink(missing_ok=True)
+        large_files.unlink(path)
         raise
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.node.instances.backups import db as backup_db
@@ -77,7 +78,7 @@ class Backups:
             # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
             stack.enter_context(self._node.locks.pin(container, "backup"))
             undo.add("delete the backup record", self._delete_record, container, id)
-            undo.add("remove the backup file", self.path(id).unlink, True)
+            undo.add("remove the backup file", large_files.unlink, self.path(id))
             undo.add("remove the staging copy", fsutil.remove, stage)
             pack = self._pack_optimized if self._is_optimized(container, backup) else self._pack_files
             with interruptible():
@@ -158,7 +159,7 @@ class Backups:
     async def delete(self, container: str, id: str, requestor: str) -> None:
         """Delete a backup's file and database record."""
         await self._transact(requestor, "delete", lambda tx: backup_db.mark_deleting(tx, container, id))
-        self.path(id).unlink(missing_ok=True)
+        large_files.unlink(self.path(id))
         await self._delete_record(container, id)
 
     async def recover(self) -> None:
@@ -168,7 +169,7 @@ class Backups:
                 await fsutil.remove(path)
         for container, id in list(backup_db.unfinished(self._node.store.view(), self._node.member)):
             with log_recovery_errors(backup=id):
-                self.path(id).unlink(missing_ok=True)
+                large_files.unlink(self.path(id))
                 await self._delete_record(container, id)
 
     async def _delete_record(self, container: str, id: str) -> None:

@@ -5,6 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from lxdnode.drivers.linux import large_files
+
 
 def backup_path(state: Path, id: str) -> Path:
     """Return the path of a backup file under the member's state directory."""
@@ -17,7 +19,7 @@ def remove(state: Path, ids: Iterable[str]) -> None:
     The records are deleted together with the container's record.
     """
     for id in ids:
-        backup_path(state, id).unlink(missing_ok=True)
+        large_files.unlink(backup_path(state, id))
 
 
 def set_aside(state: Path, names: Mapping[str, str], directory: str) -> Path:
