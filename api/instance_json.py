@@ -81,11 +81,14 @@ class ContainerJsonCache:
         more: Callable[[str], Mapping[str, Any]] | None = None,
     ) -> msgspec.Raw:
         """Return a JSON array of containers. `more` returns extra fields for a container ID."""
-        parts = []
+        array = bytearray(b"[")  # Joining the parts at the end would copy tens of megabytes in one step.
         async for id in Sliced(ids):
             text = self.render(view, id, live_state)
-            parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
-        return msgspec.Raw(b"[" + b",".join(parts) + b"]")
+            if len(array) > 1:
+                array += b","
+            array += text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:]
+        array += b"]"
+        return msgspec.Raw(array)
 
 
 def _key(view: View, id: str, live_state: LiveState) -> _Key:

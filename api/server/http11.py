@@ -35,6 +35,7 @@ logger = structlog.get_logger(__name__)
 HEAD_LIMIT = 64 * 2**10
 DRAIN_BYTES = 256 * 2**10
 """Maximum bytes of an unread request body to discard before closing the connection instead."""
+_MAX_COPIED_BODY = 1 << 20  # A larger response body is not copied just to share a write with its headers.
 _MAX_MERGED_CHUNKS = 256
 """Maximum body chunks merged into one message. Each costs microseconds, and one read may contain 40,000."""
 _MIN_DRAIN_COST = 16 * 2**10
@@ -264,8 +265,13 @@ class Protocol:
             self._pending_head = self._encode(h11.Response(status_code=code, reason=reason(code), headers=headers))
             return
         data, self._pending_head = self._pending_head, b""
-        if message.get("body") and not self._bodiless:
-            data += self._encode(h11.Data(data=message["body"]))
+        body = b"" if self._bodiless else message.get("body", b"")
+        if len(body) > _MAX_COPIED_BODY:
+            for part in (data, *(self._h11.send_with_data_passthrough(h11.Data(data=body)) or ())):
+                await self._client.write(part)
+            data = b""
+        elif body:
+            data += self._encode(h11.Data(data=body))
         if not message.get("more_body", False):
             data += self._encode(h11.EndOfMessage())
         if data:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
 import structlog
 import trio
 
@@ -35,9 +36,15 @@ _SLOT_TIMEOUT = 0.25
 """Seconds after which a slow container no longer counts towards `_MAX_CONCURRENT_READS`."""
 _READ_TIMEOUT = 3.0
 """Seconds, on an idle host, after which a listing or scrape omits a container. Container root can block the read."""
-States = dict[str, Any]
-"""API state objects by container ID."""
+States = dict[str, msgspec.Raw]
+"""API state objects as JSON, by container ID. As dictionaries, thousands of them cause long garbage collections."""
 _NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
+
+
+class _Listing(msgspec.Struct):
+    """A member's response to `PATH`."""
+
+    metadata: States
 
 
 async def read(
@@ -122,7 +129,11 @@ async def local_states(node: Node, runner: Runner, view: View, project: str | No
     ids = [id async for id, container in Sliced(containers) if container.member == node.member]
     running = (live for live in map(runner.live, ids) if live and live.running.alive)
     usages = await run_until_blocked({live: partial(_read_usage, runner, live) for live in running}, _SLOT_TIMEOUT)
-    return await read_each(ids, lambda id: read(runner, expand(view, id), host_interfaces, usages))
+
+    async def read_as_json(id: str) -> msgspec.Raw:
+        return msgspec.Raw(msgspec.json.encode(await read(runner, expand(view, id), host_interfaces, usages)))
+
+    return await read_each(ids, read_as_json)
 
 
 async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]]) -> dict[str, T]:
@@ -169,7 +180,7 @@ async def states_by_member(
         try:
             response = await node.peers.query(number, PATH if project is None else f"{PATH}?project={project}")
             await take_turn()  # Many responses arrive together, and decoding a large one takes milliseconds.
-            by_member[number] = response.metadata()
+            by_member[number] = response.metadata() if response.status >= 400 else response.decode(_Listing).metadata
         except NodeError as error:
             logger.warning("omitting a member's container states from listing", member=number, error=str(error))
 
