@@ -108,7 +108,12 @@ async def run(options: argparse.Namespace) -> None:
     server.start()
     timed("daemon_restart_s", f"{server.program} waitready --timeout 300")
     results.add("running_after_restart", server.run("lxc", "list", "-cs", "-fcsv").count("RUNNING"))
-    timed("stop_all_s", "lxc stop --force --all")
+    started = time.perf_counter()
+    try:
+        server.run("lxc", "stop", "--force", "--all")
+    except RuntimeError as error:  # LXD 5.0.2 gives up on some containers after 30 seconds.
+        results.add("stop_all.failed", str(error))
+    results.add("stop_all_s", seconds_since(started))
     results.add("running_after_stop_all", server.run("lxc", "list", "-cs", "-fcsv").count("RUNNING"))
     server.stop()
     results.save(options.out, options.dir)
