@@ -95,7 +95,8 @@ class Benchmark:
             while True:
                 with contextlib.suppress(*REQUEST_ERRORS):
                     if all(
-                        row["role"] != "spare" and row["status"] == "Online" for row in await self._list_members(via)
+                        "database" in row["roles"] and row["status"] == "Online"
+                        for row in await self._list_members(via)
                     ):
                         return
                 await asyncio.sleep(0.1)
