@@ -81,14 +81,11 @@ class ContainerJsonCache:
         more: Callable[[str], Mapping[str, Any]] | None = None,
     ) -> msgspec.Raw:
         """Return a JSON array of containers. `more` returns extra fields for a container ID."""
-        array = bytearray(b"[")  # Joining the parts at the end would copy tens of megabytes in one step.
+        parts = []
         async for id in Sliced(ids):
             text = self.render(view, id, live_state)
-            if len(array) > 1:
-                array += b","
-            array += text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:]
-        array += b"]"
-        return msgspec.Raw(array)
+            parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
+        return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
 
 def _key(view: View, id: str, live_state: LiveState) -> _Key:
