@@ -1,0 +1,149 @@
+"""Regenerate the tables of doc/performance.md and README.md from the committed benchmark results.
+
+A table is the text between the lines `<!-- results: NAME -->` and `<!-- end -->`. `_TABLES` has the names.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from tests.bench.api.report import Comparison, format_cells, format_figure, format_table
+from tests.bench.published import MODES, RESULTS, ROOT, commit_comparison, comparisons, load, targets
+
+_PAGES = (ROOT / "doc/performance.md", ROOT / "README.md")
+_REGION = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_COLUMNS = ["lxd-node", "LXD 5.0.2", "Ratio"]
+_SCALE_ROWS = {
+    "profile_write_ms": "Profile write, ms",
+    "container_create_ms": "Create a container, ms",
+    "container_delete_ms": "Delete a container, ms",
+    "list_recursion0_ms": "List names, ms",
+    "list_recursion1_ms": "List containers, ms",
+    "list_recursion2_ms": "List with state, ms",
+    "join_ms": "Join, ms",
+    "restart_ms": "Restart a member, ms",
+    "leader_idle_cpu_percent": "Idle CPU of the leader, %",
+    "member_idle_cpu_percent": "Idle CPU of a follower, %",
+    "leader_idle_traffic_KiB_per_s": "Idle traffic of the leader, KiB/s",
+    "member_idle_traffic_KiB_per_s": "Idle traffic of a follower, KiB/s",
+    "leader_memory_MiB": "Memory of the leader, MiB",
+    "member_memory_MiB": "Memory of a follower, MiB",
+    "elections": "Elections",
+}
+
+
+def _machine() -> str:
+    machine = load("load/node-1.json")["machine"]
+    rows = {
+        "Processor": f"{machine['processor']}, {machine['cpus']} cores",
+        "Memory": f"{machine['memory_MiB'] / 1024:.0f} GiB",
+        "Software": f"Linux {machine['kernel']}, Python {machine['python']}",
+    }
+    rows["4 KiB append with fsync"] = format_figure(load("store.json")["machine"]["fsync_4KiB"]["p50_ms"], "ms")
+    return format_table(["Machine", ""], list(rows.items()), text_columns=2)
+
+
+def _runs() -> str:
+    files = {mode: sorted((RESULTS / mode).glob("node-*.json")) for mode in MODES}
+    files |= {mode: [RESULTS / f"{mode}.json"] for mode in ("store", "scale", "soak")}
+    rows = ([f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"]] for mode, paths in files.items())
+    return format_table(["Benchmark", "Date", "Commit"], rows, text_columns=3)
+
+
+def _targets() -> str:
+    rows = [
+        [
+            target.title,
+            *format_cells(target.row),
+            format_figure(target.limit, target.row.unit) if target.absolute else f"{target.limit:.2f}",
+            "met" if target.is_met else "**missed**",
+        ]
+        for target in targets()
+    ]
+    return format_table(["Measurement", *_COLUMNS, "Target", ""], rows)
+
+
+def _summary() -> str:
+    """Return the README's table: the measurements with a target, and the footprint of an empty daemon."""
+    rows = {target.title: target.row for target in targets() if "etcd" not in target.title}
+    rows["Profile writes through the leader, 32 clients"] = comparisons("cluster")["profile_post.leader.conc32"]
+    rows["Memory of an idle daemon"] = comparisons("load")["rss_MiB.idle"]
+    table = format_table(["Measurement", *_COLUMNS], ([title, *format_cells(row)] for title, row in rows.items()))
+    ratios = [row.ratio for mode in MODES for row in comparisons(mode).values() if row.ratio is not None]
+    return f"{table}\n\nlxd-node is ahead in {sum(ratio < 1 for ratio in ratios)} of all {len(ratios)} compared rows."
+
+
+def _comparison_table(rows: Iterable[tuple[str, Comparison]]) -> str:
+    return format_table(["Row", *_COLUMNS], ([label, *format_cells(row)] for label, row in rows))
+
+
+def _all_rows(mode: str) -> str:
+    return _comparison_table((f"`{name}`", row) for name, row in comparisons(mode).items())
+
+
+def _losses() -> str:
+    rows = ((f"{mode}: `{name}`", row) for mode in MODES for name, row in comparisons(mode).items())
+    return _comparison_table((label, row) for label, row in rows if (row.ratio or 0) >= 1 or row.errors[0])
+
+
+def _commits() -> str:
+    rows = (
+        [f"Through {title}, {clients}", *format_cells(commit_comparison(through, suffix))]
+        for through, title in (("leader", "the leader"), ("follower", "a follower"))
+        for suffix, clients in (("seq", "one client"), ("conc64", "64 clients"))
+    )
+    return format_table(["Commit", "lxd-node", "etcd, JSON gateway", "Ratio"], rows)
+
+
+def _scale(select: Callable[[Mapping[str, Any]], bool]) -> str:
+    points = sorted(filter(select, load("scale.json")["results"]["points"]), key=lambda point: point["containers"])
+    rows = [["Containers", *(format_figure(point["containers"]) for point in points)]]
+    rows += [[title, *(format_figure(point.get(key)) for point in points)] for key, title in _SCALE_ROWS.items()]
+    return format_table(["Members", *(str(point["members"]) for point in points)], rows)
+
+
+def _leader_loads() -> str:
+    columns = ("duration_s", "longest_stall_ms", "elections")
+    loads = load("scale.json")["results"]["loads"]
+    rows = ([f"`{row['load']}`", *(format_figure(row[column]) for column in columns)] for row in loads)
+    return format_table(["Load on the leader", "Duration, s", "Longest stall, ms", "Elections"], rows)
+
+
+def _soak() -> str:
+    results = load("soak.json")["results"]
+    last = results["samples"][-1]
+    rows = ([f"`{name}`", f"{last[name]:g}", f"{growth:+g}"] for name, growth in results["growth"].items())
+    table = format_table(["All three members", "At the end", "Growth after warm-up"], rows)
+    return (
+        f"{table}\n\n{results['cycles']:,} cycles ran in {last['minute']:.0f} minutes; {len(results['errors'])} failed."
+    )
+
+
+_TABLES: dict[str, Callable[[], str]] = {
+    "machine": _machine,
+    "runs": _runs,
+    "targets": _targets,
+    "summary": _summary,
+    "losses": _losses,
+    "commits": _commits,
+    "scale-containers": partial(_scale, lambda point: point["members"] == 3),
+    "scale-members": partial(_scale, lambda point: point["containers"] in (0, 10_000)),
+    "leader-loads": _leader_loads,
+    "soak": _soak,
+    **{mode: partial(_all_rows, mode) for mode in MODES},
+}
+
+
+def pages() -> dict[Path, str]:
+    """Return the text that each page has when its tables are current."""
+    return {
+        page: _REGION.sub(lambda match: f"{match[1]}\n{_TABLES[match[2]]()}\n\n{match[3]}", page.read_text())
+        for page in _PAGES
+    }
+
+
+if __name__ == "__main__":
+    for path, text in pages().items():
+        path.write_text(text)
