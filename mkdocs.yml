@@ -39,6 +39,7 @@ nav:
   - Operating:
       - web-ui.md
       - monitoring.md
+      - performance.md
       - troubleshooting.md
       - maintenance.md
       - upgrades.md

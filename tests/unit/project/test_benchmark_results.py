@@ -1,0 +1,36 @@
+"""The published performance figures match the committed results, and the benchmarks compare correctly."""
+
+import json
+from pathlib import Path
+
+from tests.bench import soak, tables
+from tests.bench.api.report import compare
+
+
+def test_published_tables_are_current() -> None:
+    stale = [path.name for path, text in tables.pages().items() if path.read_text() != text]
+    assert stale == [], "run scripts/bench publish"
+
+
+def test_ratio_is_below_one_for_less_time_and_for_more_throughput(tmp_path: Path) -> None:
+    for side, milliseconds, rate in (("ours", 1, 40), ("baseline", 2, 10)):
+        timing = {"wall_s": 1, "errors": 0, "p50_ms": milliseconds, "throughput_per_s": rate}
+        results = {
+            "get.seq": timing,
+            "get.conc8": timing,
+            "proxy_Gbit_per_s": rate,
+            "stop_s": milliseconds,
+            "running": 3,
+        }
+        (tmp_path / side).write_text(json.dumps({"results": results}))
+    ratios = {name: row.ratio for name, row in compare([tmp_path / "ours"], [tmp_path / "baseline"]).items()}
+    assert ratios == {"get.seq": 0.5, "get.conc8": 0.25, "proxy_Gbit_per_s": 0.25, "stop_s": 0.5, "running": None}
+
+
+def test_soak_reports_a_leak_but_neither_warm_up_nor_lingering_threads() -> None:
+    samples = [
+        dict.fromkeys(soak.TOLERANCE, 0.0)
+        | {"memory_MiB": min(minute, 25), "threads": 20 + minute % 2 * minute, "descriptors": minute // 10}
+        for minute in range(120)
+    ]
+    assert {name: growth for name, growth in soak.growth(samples).items() if growth} == {"descriptors": 6}
