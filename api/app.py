@@ -94,7 +94,7 @@ class App(QuartTrio):
 
     asgi_http_class = _ForwardingConnection
     asgi_websocket_class = WebsocketConnection
-    session_interface = _NoSessions()  # type: ignore[assignment]
+    session_interface = _NoSessions()  # type: ignore[assignment]  # Quart infers the type of its cookie sessions.
 
     def __init__(self, services: Services, blueprints: Iterable[ApiBlueprint]) -> None:
         super().__init__("lxdnode.api", static_folder=None)

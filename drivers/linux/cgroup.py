@@ -307,7 +307,7 @@ def _paths(layout: Layout, monitor: int, prefix: str) -> Iterable[tuple[str, Pat
     tops = [(controller, f"{mount}/") for controller, mount in mounts.items()]
     for descriptor in Path(f"/proc/{monitor}/fd").iterdir():
         with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
-            group = os.readlink(descriptor)  # noqa: PTH115
+            group = os.readlink(descriptor)  # noqa: PTH115 - compared as a string, see above
             if group.rpartition("/")[2].startswith(prefix):
                 yield from ((controller, Path(group)) for controller, top in tops if group.startswith(top))
 
