@@ -166,8 +166,8 @@ async def list_leases(request: ApiRequest) -> Response:
     await request.view()
     networks = request.services.networks
     if request.caller.member is not None:
-        return sync(await networks.leases(_name(request), request.project))
-    return sync(await networks.cluster_leases(_name(request), request.project))
+        return sync(await networks.dynamic_leases(_name(request), request.project))
+    return sync(await networks.leases(_name(request), request.project))
 
 
 @blueprint.api_route(

@@ -3,7 +3,7 @@
 A container's configuration and its runtime status are separate records. `expand` combines them with its profiles.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -302,10 +302,15 @@ class ChangedContainers:
 
     Args:
         shared_tables: Names of further tables. A write to one of them changes all containers.
+        profile_settings: Returns the part of a profile on which the reader depends. Changes to the rest are then
+            ignored. The reader must use the database state at the time of `take`, or it could miss a reverted change.
     """
 
-    def __init__(self, *shared_tables: str) -> None:
+    def __init__(self, *shared_tables: str, profile_settings: Callable[[Profile], object] | None = None) -> None:
         self._shared_tables = shared_tables
+        self._profile_settings = profile_settings
+        self._profiles: dict[str, Profile] = {}
+        """The profiles as of the previous call of `take`, by ID."""
         self._log: RaftNode | None = None
         self._index = 0
         self._pending: set[str] = set()
@@ -322,18 +327,54 @@ class ChangedContainers:
         keys = {key for change in changes or () for key in change.keys}
         if changes is None or any(table in self._shared_tables for table, _group, _name in keys):
             self._pending.update(known, view.raw_records(CONTAINERS.name, ""))
+            self._profiles = dict(view.all(PROFILES))
         for table, group, name in keys:
             if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name):
                 self._pending.add(group or name)
-            elif table == PROFILES.name:
+            elif table == PROFILES.name and self._update_profile(name, view.get(PROFILES, name)):
                 self._pending.update(profile_users(view, name))
         self._log, self._index = log, view.state.index
         return self._drain()
+
+    def _update_profile(self, id: str, new: Profile | None) -> bool:
+        """Remember the new version of a profile, and return whether the change concerns the reader."""
+        old, settings = self._profiles.pop(id, None), self._profile_settings
+        if new is not None:
+            self._profiles[id] = new
+        return settings is None or old is None or new is None or settings(old) != settings(new)
 
     def _drain(self) -> Iterator[str]:
         for id in list(self._pending):
             yield id
             self._pending.discard(id)
+
+
+class _LocalContainers:
+    """The cache behind `local_containers`."""
+
+    def __init__(self) -> None:
+        self._changed = ChangedContainers(profile_settings=lambda _profile: None)
+        self._records: dict[str, Container] = {}
+
+    def current(self, log: RaftNode) -> dict[str, Container]:
+        view = View(log.state)
+        for id in self._changed.take(log, self._records):
+            if (container := view.get(CONTAINERS, id)) and container.member == log.identity.member:
+                self._records[id] = container
+            else:
+                self._records.pop(id, None)
+        return dict(self._records)
+
+
+_local_containers = _LocalContainers()
+
+
+def local_containers(log: RaftNode) -> dict[str, Container]:
+    """Return the records of this member's containers in the latest database state, by ID in arbitrary order.
+
+    Only changed records are read. With a scan, work that all members do at once would grow with members x containers.
+    """
+    return _local_containers.current(log)
 
 
 def displayed_state(instance: Expanded, state: str) -> str:

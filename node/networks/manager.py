@@ -27,7 +27,7 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand, find_qualified, pause_between_scans
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand, pause_between_scans
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, used_by
 from lxdnode.node.networks.fan_names import FanNames
@@ -267,11 +267,33 @@ class Networks(ResourceReconciler[Network]):
             self._running.pop(name, None)
         await self.await_changed(id)
 
-    async def cluster_leases(self, name: str, project: str) -> list[dict[str, str]]:
-        """Return a project's DHCP leases as `leases` does, followed by the dynamic ones of other reachable members."""
-        local, view = await self.leases(name, project), self._node.store.view()
+    async def leases(self, name: str, project: str) -> list[dict[str, str]]:
+        """Return a project's DHCP leases: the static ones of its containers, then each reachable member's dynamic ones.
+
+        The gateway addresses come first. They belong to the default project.
+
+        Raises:
+            NotFound: The network is not managed.
+            Invalid: The lease file cannot be read.
+        """
+        view = self._node.store.view()
+        config = _bridge_record(view, name).config if project == DEFAULT_PROJECT else {}
+        local = await self.dynamic_leases(name, project)
+        subnets = (config.get(f"ipv{version}.address", "") for version in (4, 6))
+        gateways = [Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
+        static = [
+            _render_lease(Lease(nic.container, nic.hwaddr, address, "static"), project, name_of(view, container.member))
+            async for id, container in Sliced(view.in_project(CONTAINERS, project))
+            for nic in used_by.nics_of(expand(view, id))
+            if nic.parent == name and nic.type == "bridged"
+            for address in filter(None, (nic.ipv4, nic.ipv6))
+        ]
+        remote = await self._remote_leases(name, project)
+        return [*(_render_lease(lease, project, "") for lease in gateways), *static, *local, *remote]
+
+    async def _remote_leases(self, name: str, project: str) -> list[dict[str, str]]:
         path = with_project(f"/1.0/networks/{quote(name, safe='')}/leases", project)
-        remote: dict[int, list[dict[str, str]]] = {}
+        view, remote = self._node.store.view(), dict[int, list[dict[str, str]]]()
 
         async def query(member: int) -> None:
             try:
@@ -279,55 +301,47 @@ class Networks(ResourceReconciler[Network]):
             except NodeError as error:
                 logger.debug("no leases from a member", member=member, error=str(error))
                 return
-            location = {"location": name_of(view, member)}  # Older versions do not send it.
+            location = {"location": name_of(view, member)}  # Older versions omit it, and also send static leases.
             remote[member] = [lease | location for lease in listed if lease["type"] == "dynamic"]
 
         async with trio.open_nursery() as nursery:
             for member in self._node.members.reachable() - {self._node.member}:
                 nursery.start_soon(query, member)
-        return [*local, *chain.from_iterable(remote[member] for member in sorted(remote))]
+        return [*chain.from_iterable(remote[member] for member in sorted(remote))]
 
-    async def leases(self, name: str, project: str = DEFAULT_PROJECT) -> list[dict[str, str]]:
-        """Return a project's DHCP leases: the static leases of its containers, then the dynamic leases on this host.
-
-        The gateway addresses come first. They and the leases of unknown MAC addresses belong to the default project.
+    async def dynamic_leases(self, name: str, project: str) -> list[dict[str, str]]:
+        """Return a project's dynamic DHCP leases on this host. Unknown MAC addresses belong to the default project.
 
         Raises:
             NotFound: The network is not managed.
             Invalid: The lease file cannot be read.
         """
         view = self._node.store.view()
-        if (record := find_bridge(view, name)) is None:
-            raise NotFound("Leases not found: only managed networks of type bridge have DHCP leases")
-        nics = [nic async for nic in Sliced(used_by.nics(view)) if nic.parent == name and nic.type == "bridged"]
-        projects = {nic.hwaddr: split_qualified(nic.container)[0] for nic in nics}
-        static = [
-            Lease(hostname=nic.container, hwaddr=nic.hwaddr, address=address, type="static")
-            for nic in nics
-            for address in (nic.ipv4, nic.ipv6)
-            if address
-        ]
         try:
-            dynamic = leases.read(self._bridge(record).directory)
+            dynamic = leases.read(self._bridge(_bridge_record(view, name)).directory)
         except DriverError as error:
             raise Invalid(str(error)) from None
-        known = {(lease.hwaddr, lease.address) for lease in static}
-        subnets = (record.config.get(f"ipv{version}.address", "") for version in (4, 6))
-        gateways = [Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
-        all_leases = [*gateways, *static, *(lease for lease in dynamic if (lease.hwaddr, lease.address) not in known)]
-        own = (lease for lease in all_leases if projects.get(lease.hwaddr, DEFAULT_PROJECT) == project)
-        prefix = qualify(project, "")
+        by_network = await self._static_leases.by_network(self._node.log, self.held_addresses())
+        hosts = {host.hwaddr: host for host in by_network.get(name, [])}
+
+        def is_listed(lease: Lease) -> bool:
+            if (host := hosts.get(lease.hwaddr)) is None:
+                return project == DEFAULT_PROJECT
+            return split_qualified(host.name)[0] == project and lease.address not in (host.ipv4, host.ipv6)
+
         return [
-            asdict(lease) | {"hostname": lease.hostname.removeprefix(prefix), "location": self._location(view, lease)}
-            for lease in own
+            _render_lease(lease, project, name_of(view, self._node.member)) for lease in dynamic if is_listed(lease)
         ]
 
-    def _location(self, view: View, lease: Lease) -> str:
-        """Return the name of the member that a lease belongs to, or "" for a gateway address, which all have."""
-        if lease.type == "gateway":
-            return ""
-        id = find_qualified(view, lease.hostname) if lease.type == "static" else None
-        return name_of(view, expand(view, id).container.member if id else self._node.member)
+
+def _bridge_record(view: View, name: str) -> Network:
+    if (record := find_bridge(view, name)) is None:
+        raise NotFound("Leases not found: only managed networks of type bridge have DHCP leases")
+    return record
+
+
+def _render_lease(lease: Lease, project: str, location: str) -> dict[str, str]:
+    return asdict(lease) | {"hostname": lease.hostname.removeprefix(qualify(project, "")), "location": location}
 
 
 def _close_removed_forwards(before: Policy, after: Policy) -> None:

@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
+import trio
+
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedContainers, Expanded, expand
@@ -161,7 +163,8 @@ class StaticLeases:
     """
 
     def __init__(self) -> None:
-        self._changed = ChangedContainers()
+        self._changed = ChangedContainers(profile_settings=lambda profile: profile.devices)
+        self._lock = trio.Lock()
         self._by_container: dict[str, list[_Candidate]] = {}
         """Lease requests by container ID, as of the last Raft index read."""
         self._resolved: tuple[HeldAddresses, dict[str, list[StaticLease]]] | None = None
@@ -170,8 +173,12 @@ class StaticLeases:
     async def by_network(self, log: RaftNode, held: HeldAddresses = _NONE_HELD) -> dict[str, list[StaticLease]]:
         """Return each network's static leases in the latest database state, sorted by container name.
 
-        No two leases share an address. Calls must not overlap.
+        No two leases share an address.
         """
+        async with self._lock:
+            return await self._update(log, held)
+
+    async def _update(self, log: RaftNode, held: HeldAddresses) -> dict[str, list[StaticLease]]:
         view, known, held = View(log.state), self._by_container, dict(held)
         async for id in Sliced(self._changed.take(log, known)):
             wanted = _candidates(expand(view, id), log.identity.member) if view.get(CONTAINERS, id) else []

@@ -119,6 +119,16 @@ def test_leases_are_listed_by_project(cluster: Cluster) -> None:
         assert lease["hwaddr"] not in json.dumps(cluster[2].get("/1.0/networks/lxdbr0/leases"))
 
 
+def test_dynamic_leases_of_other_members_are_listed_by_project(cluster: Cluster, cluster_fingerprint: str) -> None:
+    leases = "/1.0/networks/lxdbr0/leases"
+    with temporary_project(cluster[1], "blue"):
+        create(cluster[1], "blue", "web", cluster_fingerprint, "m3", start=True)
+        [lease] = within(15, "the container has a lease", lambda: cluster[2].get(f"{leases}?project=blue"))
+        assert (lease["hostname"], lease["type"], lease["location"]) == ("web", "dynamic", "m3")
+        assert cluster[3].get(f"{leases}?project=blue") == [lease]
+        assert all(lease["hwaddr"] not in json.dumps(member.get(leases)) for member in cluster.members)
+
+
 @pytest.mark.extension("storage_volumes_all_projects")
 def test_features_decide_what_is_inherited(cluster: Cluster, cluster_fingerprint: str) -> None:
     member = cluster[1]
