@@ -1,5 +1,6 @@
 """trio helpers for racing tasks, slicing long loops, unwrapping exception groups and wrapping streams."""
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Generic, Self, TypeVar
@@ -13,6 +14,8 @@ T = TypeVar("T")
 
 SLICE_SIZE = 100
 """Number of items that a `Sliced` loop processes before it yields to the event loop."""
+_SLICE_SECONDS = 0.005
+"""Time after which it yields earlier."""
 _turns = trio.lowlevel.RunVar[trio.Lock | None]("turns", default=None)
 
 
@@ -55,19 +58,20 @@ async def take_turn() -> None:
 
 
 class Sliced(Generic[T]):
-    """Asynchronous iterator over `items` that calls `take_turn` after every `SLICE_SIZE` of them."""
+    """Asynchronous iterator over `items` that calls `take_turn` after `SLICE_SIZE` of them, or 5 ms."""
 
     def __init__(self, items: Iterable[T]) -> None:
         self._items = iter(items)
-        self._count = 0
+        self._count, self._started = 0, time.perf_counter()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
         self._count += 1
-        if self._count % SLICE_SIZE == 0:
+        if self._count >= SLICE_SIZE or time.perf_counter() - self._started > _SLICE_SECONDS:
             await take_turn()
+            self._count, self._started = 0, time.perf_counter()
         try:
             return next(self._items)
         except StopIteration:

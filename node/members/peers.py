@@ -20,8 +20,8 @@ from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
 from lxdnode.node.tls.fingerprint import fingerprint_of
-from lxdnode.node.tls.stream import TLSStream
-from lxdnode.node.trio_util import StreamWrapper, run_until, unwrap_exception_groups
+from lxdnode.node.tls.stream import Step, TLSStream
+from lxdnode.node.trio_util import StreamWrapper, run_until, take_turn, unwrap_exception_groups
 from lxdnode.raft.consensus.membership import is_removed
 
 RAFT_PROTOCOL = "lxd-node-raft/1"
@@ -206,7 +206,8 @@ async def dial(
             raw = await trio.open_tcp_stream(host.strip("[]"), int(port))
             enable_tcp_keepalive(raw.socket)
             try:
-                return await _pinned_handshake(raw, _own_context(directory, protocol), pins, name)
+                step = _run_now if protocol == RAFT_PROTOCOL else _run_in_turn
+                return await _pinned_handshake(raw, _own_context(directory, protocol), pins, name, step)
             except BaseException:
                 await trio.aclose_forcefully(raw)
                 raise
@@ -221,7 +222,7 @@ class _PinMismatch(Exception):
 
 
 async def _pinned_handshake(
-    raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str
+    raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str, step: Step
 ) -> TLSStream:
     """Perform a client TLS handshake, accepting only the pinned certificates.
 
@@ -231,7 +232,7 @@ async def _pinned_handshake(
     verifier = _PinVerifier(pins)
     stream = TLSStream(raw, context, is_client=True, name=name, app_data=verifier)
     try:
-        await stream.do_handshake(_run_inline)
+        await stream.do_handshake(step)
     except trio.BrokenResourceError:
         if verifier.refused:
             expected = " or ".join(sorted(filter(None, pins)))
@@ -263,7 +264,13 @@ def _verify(connection: SSL.Connection, certificate: X509, _error: int, depth: i
     return depth > 0 or connection.get_app_data().accepts(dump_certificate(FILETYPE_ASN1, certificate))
 
 
-async def _run_inline(step: Callable[[], str]) -> str:
+async def _run_now(step: Callable[[], str]) -> str:
+    return step()
+
+
+async def _run_in_turn(step: Callable[[], str]) -> str:
+    """Run a handshake step after other long computations. Each takes milliseconds, and a list dials every member."""
+    await take_turn()
     return step()
 
 
