@@ -1,6 +1,6 @@
 """Render containers, snapshots and backups as API objects, caching each container's JSON to keep long lists fast."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,7 +26,6 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
-from lxdnode.node.trio_util import Sliced
 
 _encoder = msgspec.json.Encoder()
 _Key = tuple[int, ...]
@@ -73,19 +72,17 @@ class ContainerJsonCache:
             self._known = {id: known for id, known in self._known.items() if id in existing}
         return text
 
-    async def render_all(
+    def render_all(
         self,
         view: View,
         ids: list[str],
         live_state: LiveState,
         more: Callable[[str], Mapping[str, Any]] | None = None,
-    ) -> msgspec.Raw:
-        """Return a JSON array of containers. `more` returns extra fields for a container ID."""
-        parts = []
-        async for id in Sliced(ids):
+    ) -> Iterator[msgspec.Raw]:
+        """Yield the API objects of containers as JSON. `more` returns extra fields for a container ID."""
+        for id in ids:
             text = self.render(view, id, live_state)
-            parts.append(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
-        return msgspec.Raw(b"[" + b",".join(parts) + b"]")
+            yield msgspec.Raw(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
 
 
 def _key(view: View, id: str, live_state: LiveState) -> _Key:

@@ -1,8 +1,9 @@
 """Build API responses in LXD's format, compute ETags, and map exceptions to HTTP status codes."""
 
 import hashlib
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, Protocol
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, Protocol, Self
 
 import msgspec
 import structlog
@@ -13,6 +14,7 @@ from quart_trio.wrappers import TrioResponse
 
 from lxdnode.node import errors
 from lxdnode.node.images.http_bodies import blocks
+from lxdnode.node.trio_util import SLICE_SIZE, take_turn
 
 logger = structlog.get_logger(__name__)
 
@@ -53,6 +55,48 @@ def sync(metadata: Any, etag: str | None = None) -> Response:
     if etag is not None:
         response.headers["ETag"] = f'"{etag}"'
     return response
+
+
+def sync_list(items: Iterable[Any]) -> Response:
+    """Return a 200 synchronous response whose metadata is a list that may be long.
+
+    A long list is evaluated and encoded in slices while it is sent. Evaluating `items` must therefore not fail: after
+    the first slice, an exception can only break the connection.
+    """
+    remaining = iter(items)
+    first = list(islice(remaining, SLICE_SIZE))
+    if len(first) < SLICE_SIZE:
+        return sync(first)
+    start = encoder.encode(_SYNC | {"metadata": first}).removesuffix(b"]}")
+    return TrioResponse(_ListBody(start, remaining), 200, content_type=JSON)
+
+
+class _ListBody(ResponseBody):
+    """Response body that consists of `start`, the remaining items of a JSON array, and `end`."""
+
+    def __init__(self, start: bytes, items: Iterator[Any]) -> None:
+        self._start, self._items, self.end = start, items, b"]}"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if self._start:
+            chunk, self._start = self._start, b""
+            return chunk
+        if not self.end:
+            raise StopAsyncIteration
+        await take_turn()
+        if items := list(islice(self._items, SLICE_SIZE)):
+            return b"," + encoder.encode(items)[1:-1]
+        chunk, self.end = self.end, b""
+        return chunk
 
 
 def etag_of(value: Any) -> str:
@@ -171,9 +215,11 @@ def mark_stale(response: Response, index: int) -> Response:
     Both contain `index`, the Raft log index of the local state that was read without confirmation from the leader.
     """
     response.headers["X-LXD-Node-Stale"] = str(index)
-    body = response.response
-    if isinstance(body, DataBody) and response.content_type == JSON and body.data.endswith(b"}"):
-        response.set_data(body.data[:-1] + b',"stale":%d}' % index)
+    body, field = response.response, b',"stale":%d}' % index
+    if isinstance(body, _ListBody):
+        body.end = body.end[:-1] + field
+    elif isinstance(body, DataBody) and response.content_type == JSON and body.data.endswith(b"}"):
+        response.set_data(body.data[:-1] + field)
     return response
 
 

@@ -1,6 +1,6 @@
 """The /1.0/instances endpoints. Any member serves them for the whole cluster."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
@@ -13,7 +13,7 @@ from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
 from lxdnode.api.permissions import Permission, limit_upload
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, etag_of, operation, sync
+from lxdnode.api.responses import empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_container, receive_refresh, send_container
 from lxdnode.api.types.instances import (
@@ -75,11 +75,11 @@ async def list_containers(request: ApiRequest) -> Response:
         )
     if not request.recursion:
         url = request.instances_url
-        return sync([with_project(f"{url}/{quote(name)}", project) async for name, project, _ in Sliced(entries)])
+        return sync_list(with_project(f"{url}/{quote(name)}", project) for name, project, _ in entries)
     ids = [id for _, _, id in entries]
     if request.query["recursion"] == "2":
-        return sync(await _render_full(request, view, ids))
-    return sync(await _rendered.render_all(view, ids, live_state))
+        return sync_list(await _render_full(request, view, ids))
+    return sync_list(_rendered.render_all(view, ids, live_state))
 
 
 def _includes_containers(kind: str) -> bool:
@@ -93,23 +93,22 @@ def _includes_containers(kind: str) -> bool:
     return kind != "virtual-machine"
 
 
-async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> msgspec.Raw:
+async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Iterator[msgspec.Raw]:
     """Render containers with their state, snapshots and backups (API extension `container_full`).
 
     Containers on a member that does not respond have status Error and a null state.
     """
     containers = {id: container async for id in Sliced(ids) if (container := view.get(CONTAINERS, id))}
-    members = {container.member for container in containers.values()}
     project = None if request.all_projects else request.project
     member_states = await states.states_by_member(
-        request.node, request.services.containers.runner, view, members, project
+        request.node, request.services.containers.runner, view, containers, project
     )
 
     def more(id: str) -> dict[str, Any]:
         state = member_states.get(containers[id].member, {}).get(id)
         return {"state": state} | _snapshots_and_backups(request, view, id, containers[id].name)
 
-    return await _rendered.render_all(view, ids, _live_state(request, member_states), more)
+    return _rendered.render_all(view, ids, _live_state(request, member_states), more)
 
 
 def _snapshots_and_backups(request: ApiRequest, view: View, id: str, name: str) -> dict[str, Any]:
@@ -512,7 +511,7 @@ async def list_states(request: ApiRequest) -> Response:
     if request.caller.member is None:
         raise Forbidden()
     runner, project = request.services.containers.runner, request.query.get("project")
-    return sync(await states.local_states(request.node, runner, request.node.store.view(), project))
+    return sync(await states.local_states(request.node, runner, project))
 
 
 @blueprint.api_route("POST", "/internal/containers/settle", permission=Permission.ADMIN, body=ChangedProfile)

@@ -10,7 +10,7 @@ from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission, limit_upload
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, operation, sync
+from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_volume, send_volume
 from lxdnode.api.types.storage import (
@@ -511,8 +511,8 @@ async def _list(request: ApiRequest, volumes: list[Volume]) -> Response:
     if text := request.query.get("filter"):
         volumes = await apply_filter(text, ((volume, volume) for volume in volumes))
     if request.recursion:
-        return sync(volumes)
-    return sync([_listed_url(request, volume) async for volume in Sliced(volumes)])
+        return sync_list(volumes)
+    return sync_list(_listed_url(request, volume) for volume in volumes)
 
 
 def _listed_url(request: ApiRequest, volume: Volume) -> str:

@@ -121,7 +121,7 @@ class _Usage:
     def __init__(self) -> None:
         self.counts = Counter[int]()
         self.limits = Counter[tuple[int, str]]()
-        self._changed = ChangedContainers()
+        self._changed = ChangedContainers(profile_settings=lambda profile: profile.config.get("limits.memory"))
         self._counted: dict[str, tuple[int, str, int]] = {}
         """(member ID, `limits.memory`, number of snapshots) by container ID."""
 

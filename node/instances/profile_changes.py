@@ -13,7 +13,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
-from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand, profile_users
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, local_containers, profile_users
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
@@ -87,8 +87,7 @@ class ProfileChanges:
         with trio.move_on_after(_APPLY_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(apply_here)
-                users = await _containers_using(self._node.store.view(), profile)
-                members = {container.member for container in users.values()}
+                members = await _members_using(self._node.store.view(), profile)
                 for number in members & self._node.members.reachable() - {self._node.member}:
                     nursery.start_soon(apply_on_member, number)
         if failed:
@@ -133,8 +132,7 @@ class ProfileChanges:
         updates = self._start_updates(profile, record) if is_new else {}
         size = _root_size(record)
         is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
-        users = await _containers_using(view, profile)
-        local = [(id, container) for id, container in users.items() if container.member == self._node.member]
+        local = [(id, one) for id, one in local_containers(self._node.log).items() if profile in one.profiles]
         async for id, container in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
                 if check:
@@ -174,10 +172,10 @@ class ProfileChanges:
             self._sized.discard(profile)
 
 
-async def _containers_using(view: View, profile: str) -> dict[str, Container]:
-    """Return the records of the containers that use a profile, by ID. There may be thousands."""
+async def _members_using(view: View, profile: str) -> set[int]:
+    """Return the IDs of the members with containers that use a profile. There may be thousands of those."""
     ids = Sliced(profile_users(view, profile))
-    return {id: container async for id in ids if (container := view.get(CONTAINERS, id))}
+    return {container.member async for id in ids if (container := view.get(CONTAINERS, id))}
 
 
 def _root_size(profile: Profile | None) -> str:

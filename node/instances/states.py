@@ -3,7 +3,7 @@
 For a listing (API extension `container_full`), all members are queried in parallel.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -19,12 +19,20 @@ from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import CONTAINERS, STATUS_CODES, STOPPED, Expanded, displayed_state, expand
+from lxdnode.node.instances.records import (
+    STATUS_CODES,
+    STOPPED,
+    Container,
+    Expanded,
+    displayed_state,
+    expand,
+    local_containers,
+)
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced, take_turn
+from lxdnode.node.trio_util import take_turn
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -119,14 +127,16 @@ def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[st
     }
 
 
-async def local_states(node: Node, runner: Runner, view: View, project: str | None = None) -> States:
-    """Return the states of this member's containers, omitting any that exit or time out while being read.
+async def local_states(node: Node, runner: Runner, project: str | None) -> States:
+    """Return the states of this member's containers in a project or, given None, in all projects."""
+    view, local = node.store.view(), local_containers(node.log)
+    ids = [id for id, container in local.items() if project in (None, container.project)]
+    return await _read_states(runner, view, ids)
 
-    `project` selects one project, and None all of them.
-    """
+
+async def _read_states(runner: Runner, view: View, ids: list[str]) -> States:
+    """Return the states of local containers, omitting any that exit or time out while being read."""
     host_interfaces = await trio.to_thread.run_sync(interface_names)
-    containers = view.all(CONTAINERS) if project is None else view.in_project(CONTAINERS, project)
-    ids = [id async for id, container in Sliced(containers) if container.member == node.member]
     running = (live for live in map(runner.live, ids) if live and live.running.alive)
     usages = await run_until_blocked({live: partial(_read_usage, runner, live) for live in running}, _SLOT_TIMEOUT)
 
@@ -171,10 +181,16 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
 
 
 async def states_by_member(
-    node: Node, runner: Runner, view: View, members: Collection[int], project: str | None = None
+    node: Node, runner: Runner, view: View, containers: Mapping[str, Container], project: str | None = None
 ) -> dict[int, States]:
-    """Query members in parallel for their container states. Members that are or become unreachable are omitted."""
+    """Query members in parallel for container states. Members that are or become unreachable are omitted.
+
+    Args:
+        containers: The records of the wanted containers, by ID. Other members also return the rest of `project`.
+        project: The project of all these containers, or None.
+    """
     by_member: dict[int, States] = {}
+    members = {container.member for container in containers.values()}
 
     async def query(number: int) -> None:
         try:
@@ -185,8 +201,9 @@ async def states_by_member(
             logger.warning("omitting a member's container states from listing", member=number, error=str(error))
 
     async with trio.open_nursery() as nursery:
-        for number in set(members) & node.members.reachable() - {node.member}:
+        for number in members & node.members.reachable() - {node.member}:
             nursery.start_soon(query, number)
         if node.member in members:
-            by_member[node.member] = await local_states(node, runner, view, project)
+            local = [id for id, container in containers.items() if container.member == node.member]
+            by_member[node.member] = await _read_states(runner, view, local)
     return by_member

@@ -16,7 +16,7 @@ from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.failover import status as failover_status
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED
+from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, local_containers
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
@@ -114,7 +114,7 @@ class Metrics:
         samples.add("lxd_node_info", 1, member_db.name_of(view, node.member), VERSION)
         samples.add("lxd_node_ready", not unready_reason(node))
         samples.add_histogram("lxd_node_event_loop_lag_seconds", node.log.loop_lag)
-        states = Counter(self._runner.state(id) for id, record in view.all(CONTAINERS) if record.member == node.member)
+        states = Counter(map(self._runner.state, local_containers(node.log)))
         for state in (RUNNING, FROZEN, STOPPED):
             samples.add("lxd_node_instances", states[state], state.lower())
         samples.add("lxd_node_operations_running", sum(not operation.is_final for operation in node.operations.all()))

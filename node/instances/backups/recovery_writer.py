@@ -5,6 +5,7 @@ background shortly after a change. Rejected: writing them in each operation, as 
 down and makes a container with a full disk unable to start.
 """
 
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 
 import msgspec
@@ -18,7 +19,7 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node.errors import error_message
 from lxdnode.node.instances.backups import format as backup_format
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Container, expand, profile_users
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Container, expand, local_containers
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.records import PROFILES
@@ -35,13 +36,14 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
-from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.fsm.watch import Reset
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 _DELAY = 0.5
 """Seconds between a change and the write, so that a sequence such as create and start causes only one."""
+_SLOT_TIMEOUT = 0.25
+"""Seconds after which the next job starts although the previous one still runs, for example waiting for a lock."""
 _TABLES = (CONTAINERS, STATUS, SNAPSHOTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
 _Job = tuple[Callable[[str], Awaitable[None]], str]
 """A function that writes recovery files, and the ID of its container or pool."""
@@ -55,9 +57,11 @@ class RecoveryWriter:
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
-        self._due: set[_Job] = set()
-        self._active: set[_Job] = set()
-        self._limiter = trio.CapacityLimiter(1)
+        self._due: OrderedDict[_Job, float] = OrderedDict()
+        """The waiting jobs with their start times on trio's clock, earliest first."""
+        self._has_jobs = trio.Event()
+        self._active: dict[_Job, bool] = {}
+        """The running jobs, and whether each must run again."""
         self._pools: dict[str, Pool] = {}
         """What this member knew of each pool when it last checked all files, by pool ID."""
         self._described: dict[str, _Records] = {}
@@ -70,18 +74,19 @@ class RecoveryWriter:
         await self._node.ready.wait()
         self._active.clear()
         async with trio.open_nursery() as nursery, log.watch(*(table.name for table in _TABLES)) as changes:
-            await self._schedule(nursery, self._all_jobs())
+            nursery.start_soon(self._start_jobs, nursery)
+            self._schedule(self._all_jobs())
             async for change in changes:
                 if isinstance(change, Reset):
-                    await self._schedule(nursery, self._all_jobs())
+                    self._schedule(self._all_jobs())
                     continue
                 for table, group, id in change.keys:
-                    await self._schedule(nursery, self._jobs_for(table, group, id))
+                    self._schedule(self._jobs_for(table, group, id))
 
     def _all_jobs(self) -> Iterator[_Job]:
-        view, member = self._node.store.view(), self._node.member
+        view = self._node.store.view()
         self._pools = {id: self._local_part(pool) for id, pool in view.all(POOLS)}
-        yield from ((self._write_container, id) for id, record in view.all(CONTAINERS) if record.member == member)
+        yield from ((self._write_container, id) for id in local_containers(self._node.log))
         yield from ((self._write_volumes, id) for id, _ in view.all(POOLS))
 
     def _local_part(self, pool: Pool) -> Pool:
@@ -92,8 +97,8 @@ class RecoveryWriter:
         view, containers = self._node.store.view(), []
         if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name):
             containers = [group or id]
-        elif table == PROFILES.name:
-            containers = list(profile_users(view, id))
+        elif table == PROFILES.name and view.users(PROFILES.reference(id)):
+            containers = [key for key, record in local_containers(self._node.log).items() if id in record.profiles]
         elif table == POOLS.name:  # The pool may have been unavailable until now.
             if (pool := view.get(POOLS, id)) is None:
                 yield self._write_volumes, id
@@ -103,23 +108,37 @@ class RecoveryWriter:
             yield from ((self._write_volumes, pool_id) for pool_id, _ in view.all(POOLS))
         yield from ((self._write_container, key) for key in containers if self._local_container(key))
 
-    async def _schedule(self, nursery: trio.Nursery, jobs: Iterable[_Job]) -> None:
-        async for job in Sliced(jobs):
-            self._due.add(job)
-            if job not in self._active:
-                self._active.add(job)
-                nursery.start_soon(self._run_job, job)
+    def _schedule(self, jobs: Iterable[_Job]) -> None:
+        start = trio.current_time() + _DELAY
+        for job in jobs:
+            if job in self._active:
+                self._active[job] = True
+            else:
+                self._due.setdefault(job, start)
+                self._has_jobs.set()
 
-    async def _run_job(self, job: _Job) -> None:
+    async def _start_jobs(self, nursery: trio.Nursery) -> None:
+        """Start the jobs one after the other. Thousands of waiting tasks would cause long garbage collections."""
+        while True:
+            await self._has_jobs.wait()
+            while self._due:
+                await trio.sleep_until(next(iter(self._due.values())))
+                job, _start = self._due.popitem(last=False)
+                self._active[job] = False
+                nursery.start_soon(self._run_job, job, done := trio.Event())
+                with trio.move_on_after(_SLOT_TIMEOUT):
+                    await done.wait()
+            self._has_jobs = trio.Event()
+
+    async def _run_job(self, job: _Job, done: trio.Event) -> None:
         write, id = job
-        while job in self._due:
-            await trio.sleep(_DELAY)
-            self._due.remove(job)
-            try:
-                await write(id)
-            except Exception as error:  # The volume may be full. The next change tries again.
-                logger.warning("failed to write the files for recovery", id=id, error=error_message(error))
-        self._active.remove(job)
+        try:
+            await write(id)
+        except Exception as error:  # The volume may be full. The next change tries again.
+            logger.warning("failed to write the files for recovery", id=id, error=error_message(error))
+        if self._active.pop(job):
+            self._schedule([job])
+        done.set()
 
     def _local_container(self, id: str) -> Container | None:
         container = self._node.store.view().get(CONTAINERS, id)
@@ -128,13 +147,12 @@ class RecoveryWriter:
         )
 
     async def _write_container(self, id: str) -> None:
-        async with self._limiter:
-            if (container := self._local_container(id)) is None:
-                return
-            view = self._node.store.view()
-            snapshots = [snapshot for _, snapshot in snapshot_db.list_snapshots(view, id)]
-            pool, location = view.get_by_name(POOLS, container.pool)[1], name_of(view, self._node.member)
-            text = await backup_format.write_config(view, expand(view, id), snapshots, pool, location)
+        if (container := self._local_container(id)) is None:
+            return
+        view = self._node.store.view()
+        snapshots = [snapshot for _, snapshot in snapshot_db.list_snapshots(view, id)]
+        pool, location = view.get_by_name(POOLS, container.pool)[1], name_of(view, self._node.member)
+        text = await backup_format.write_config(view, expand(view, id), snapshots, pool, location)
         async with self._node.locks.hold_briefly(id):  # Otherwise the volume could be renamed or unmounted.
             if self._local_container(id) == container:  # After a change, this job is due again.
                 path = self._storage.container_path(container.pool, container.qualified_name)

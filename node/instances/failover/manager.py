@@ -16,7 +16,15 @@ from lxdnode.node.instances.failover.replication import Interrupted, Replication
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.failover.takeover import Takeovers
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, expand
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    SNAPSHOTS,
+    STATUS,
+    STOPPED,
+    expand,
+    local_containers,
+    profile_users,
+)
 from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
@@ -145,12 +153,12 @@ class Failover:
         else:
             ids = set()
         if change is None:
-            return ids | {id for id, container in view.all(CONTAINERS) if container.member == self._node.member}
+            return ids | local_containers(self._node.log).keys()
         for table, group, name in change.keys:
             if table in _KEYED_BY_CONTAINER + _GROUPED_BY_CONTAINER:
                 ids.add(name if table in _KEYED_BY_CONTAINER else group)
-            elif table == PROFILES.name:
-                ids.update(user.partition(":")[2] for user in view.users(PROFILES.reference(name)))
+            elif table == PROFILES.name and (users := set(profile_users(view, name))):
+                ids |= users & {*local_containers(self._node.log), *view.state.groups(REPLICAS.name)}
         return ids
 
     def _follow_container(self, jobs: _Jobs, view: View, id: str) -> None:

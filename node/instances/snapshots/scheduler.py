@@ -32,6 +32,7 @@ from lxdnode.node.instances.records import (
     ScheduleCursor,
     Snapshot,
     expand,
+    local_containers,
     pause_between_scans,
 )
 from lxdnode.node.instances.snapshots import db as snapshot_db
@@ -98,7 +99,7 @@ class Scheduler:
     async def _scan(self) -> float:
         """Start the snapshot and expiry jobs that are due, and return the Unix time when the next job is due."""
         earliest = math.inf
-        self._timed.update(self._changed.take(self._node.log, self._timed))
+        self._timed |= local_containers(self._node.log).keys() & self._changed.take(self._node.log, ())
         async for id in Sliced(list(self._timed)):
             instance = self._local_container(id)
             jobs = [(job, due) for job, due in self._jobs(instance) if due < math.inf] if instance else []

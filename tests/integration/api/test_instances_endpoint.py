@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
+from lxdnode.node.trio_util import SLICE_SIZE
 from tests.harness.containers import ContainerFactory
 from tests.harness.daemons import ApiError, Cluster, Daemon, UnixConnection
+from tests.harness.projects import create, lxc, temporary_project
 
 
 @pytest.fixture
@@ -39,6 +41,19 @@ def test_lifecycle_through_instances_endpoint(cluster: Cluster, other: Daemon, c
     other.delete(f"/1.0/images/{image['metadata']['fingerprint']}")
     other.delete("/1.0/instances/i1")
     assert "/1.0/containers/i1" not in cluster[1].get("/1.0/containers")
+
+
+def test_long_lists_are_complete(other: Daemon) -> None:
+    names = [f"c{number:03}" for number in range(SLICE_SIZE + 5)]
+    with temporary_project(other, "many"):
+        for name in names:
+            create(other, "many", name)
+        assert other.get("/1.0/instances?project=many") == [f"/1.0/instances/{name}?project=many" for name in names]
+        listed = json.loads(lxc(other, "many", "list --format json"))
+        assert [(one["name"], one["state"]["status"]) for one in listed] == [(name, "Stopped") for name in names]
+        assert {one["location"] for one in listed} == {"m1", "m2", "m3"}
+        volumes = other.get("/1.0/storage-pools/default/volumes?project=many&recursion=1")
+        assert [one["name"] for one in volumes if one["type"] == "container"] == names
 
 
 def test_request_for_unknown_project_is_rejected(cluster: Cluster) -> None:

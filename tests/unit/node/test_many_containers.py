@@ -12,12 +12,24 @@ import trio.testing
 from msgspec.structs import replace
 
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState
+from lxdnode.api.responses import sync_list
+from lxdnode.node import trio_util
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.instances import cloud_init, placement
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
-from lxdnode.node.instances.records import CONTAINERS, KIND, SNAPSHOTS, ChangedContainers, Container, Snapshot, expand
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    KIND,
+    SNAPSHOTS,
+    ChangedContainers,
+    Container,
+    Snapshot,
+    expand,
+    local_containers,
+)
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.networks.used_by import StaticLeases
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits
 from lxdnode.node.storage.records import POOLS, Pool
@@ -75,13 +87,79 @@ async def test_simultaneous_lists_render_one_slice_per_pass_of_event_loop(node: 
             rendered[passes] += 1
         return {"id": id}
 
+    async def send() -> None:
+        await sync_list(cache.render_all(node.store.view(), IDS, LiveState({1}, {}, {}), more)).get_data()
+
     async with trio.open_nursery() as nursery:
         for _ in range(8):
-            nursery.start_soon(cache.render_all, node.store.view(), IDS, LiveState({1}, {}, {}), more)
+            nursery.start_soon(send)
         while nursery.child_tasks:
             passes += 1
             await trio.lowlevel.checkpoint()
+    assert rendered.total() == 8 * (len(IDS) - SLICE_SIZE)
     assert max(rendered.values()) <= 2 * SLICE_SIZE  # Within a pass, this task may run before or after the slice.
+
+
+async def test_slow_items_shorten_a_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    done, turns = list[int](), list[int]()
+
+    async def take_turn() -> None:
+        turns.append(len(done))
+
+    monkeypatch.setattr(trio_util, "time", SimpleNamespace(perf_counter=lambda: 0.002 * len(done)))
+    monkeypatch.setattr(trio_util, "take_turn", take_turn)
+    async for item in trio_util.Sliced(range(10)):
+        done.append(item)
+    assert turns == [3, 6, 9]
+
+
+async def test_local_containers_follow_changes_without_scan(node: Any, read: set[str]) -> None:
+    assert local_containers(node.log).keys() == set(IDS)
+    await put(node, CONTAINERS, "c0", Container(name="c0", member=2))
+    await put(node, CONTAINERS, "c1", Container(name="renamed", member=1))
+    await put(node, CONTAINERS, "new", Container(name="new", member=1))
+    await put(node, PROFILES, "p", Profile(name="p"))
+    await node.store.transact(lambda tx: tx.delete(CONTAINERS, "c2"), requestor="test", request="delete")
+    read.clear()
+    local = local_containers(node.log)
+    assert read == {"c0", "c1", "new"}
+    assert local.keys() == {*IDS, "new"} - {"c0", "c2"}
+    assert local["c1"].name == "renamed"
+
+
+async def test_static_leases_ignore_profile_changes_that_keep_the_devices(node: Any, read: set[str]) -> None:
+    leases = StaticLeases()
+    assert await leases.by_network(node.log) == {}
+    await put(node, PROFILES, "p", Profile(name="p", config={"user.note": "x"}))
+    read.clear()
+    await leases.by_network(node.log)
+    assert not read
+    nic = {"type": "nic", "nictype": "bridged", "parent": "br0", "hwaddr": "00:16:3e:00:00:01"}
+    await put(node, PROFILES, "p", Profile(name="p", devices={"eth0": nic}))
+    assert "br0" in await leases.by_network(node.log)
+
+
+async def test_recovery_jobs_run_in_turn_and_pass_a_blocked_one(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    writer, release, written, tasks = RecoveryWriter(UNUSED, UNUSED), trio.Event(), list[str](), set[int]()
+
+    async def write(id: str) -> None:
+        tasks.add(len(nursery.child_tasks))
+        if id == "blocked":
+            await release.wait()
+        await trio.sleep(0.01)
+        written.append(id)
+
+    nursery.start_soon(writer._start_jobs, nursery)
+    writer._schedule((write, id) for id in ("blocked", *IDS, *IDS))
+    await trio.sleep(10)
+    assert written == IDS
+    assert max(tasks) == 3  # The task that starts the jobs, the blocked job, and one more.
+    writer._schedule([(write, "blocked")])  # It may have read the database before this change.
+    release.set()
+    await trio.sleep(10)
+    assert written == [*IDS, "blocked", "blocked"]
 
 
 async def test_interrupted_reader_gets_remaining_containers_again(node: Any) -> None:

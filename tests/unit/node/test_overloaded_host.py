@@ -15,6 +15,7 @@ from lxdnode.drivers.linux import timeouts
 from lxdnode.drivers.lxc import containers
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
+from lxdnode.node.instances.records import Container
 from lxdnode.node.instances.running import address_conflicts
 from lxdnode.node.instances.running.limits import CgroupLimits
 from lxdnode.node.members import peers
@@ -34,8 +35,8 @@ async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, flo
     # The virtual clock would jump past every deadline while a real thread reads the interface names.
     monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(return_value={}))
     node = Mock(member=1, **{"members.reachable.return_value": {1}})
-    view = Mock(**{"all.return_value": [(id, SimpleNamespace(member=1)) for id in seconds]})
-    return set((await states.states_by_member(node, Mock(live=lambda _id: None), view, {1}))[1])
+    records = {id: Container(name=id, member=1) for id in seconds}
+    return set((await states.states_by_member(node, Mock(live=lambda _id: None), Mock(), records))[1])
 
 
 async def test_list_of_300_slow_containers_is_complete(
