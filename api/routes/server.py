@@ -1,5 +1,6 @@
 """The /, /1.0 and /1.0/resources endpoints: server information and configuration."""
 
+import socket
 from typing import Any
 
 import msgspec
@@ -16,7 +17,7 @@ from lxdnode.api.types.server import ServerPut
 from lxdnode.drivers.hardware import inventory
 from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.node.auth.trust import check_still_trusted
-from lxdnode.node.server.environment import environment
+from lxdnode.node.server.environment import addresses_of, environment
 from lxdnode.node.settings.keys import PASSWORD, render
 from lxdnode.node.settings.settings import effective
 from lxdnode.node.store.tables import View
@@ -36,9 +37,17 @@ async def list_versions(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False, target=True)
 async def show_server(request: ApiRequest) -> Response:
     """Get the server's API information. Trusted clients also get its environment, administrators its configuration."""
+    if not request.caller.trusted:
+        return sync(_public_info(request))
+    if (target := request.other_target(request.node.store.view())) is not None:
+        return forward(request, target)
+    return sync(*_info_cache.render(request))
+
+
+def _public_info(request: ApiRequest) -> dict[str, Any]:
     # LXD renamed the authentication method along with its configuration key.
     names = {"candid": request.node.logins.server, "macaroons": request.node.settings.get("core.macaroon.endpoint")}
-    info = {
+    return {
         "api_extensions": _EXTENSIONS,
         "api_status": "stable",
         "api_version": "1.0",
@@ -46,15 +55,36 @@ async def show_server(request: ApiRequest) -> Response:
         "public": False,
         "auth_methods": ["tls", *(name for name, server in names.items() if server)],
     }
-    if not request.caller.trusted:
-        return sync(info)
-    if (target := request.other_target(request.node.store.view())) is not None:
-        return forward(request, target)
-    config = render(request.node.settings.all()) if request.caller.is_admin else {}
-    etag = etag_of(config)
-    if _is_incus(request) and PASSWORD in config:
-        config[PASSWORD] = "true"
-    return sync(info | {"config": config, "environment": _environment(request) | {"project": request.project}}, etag)
+
+
+class _InfoCache:
+    """The last response to a trusted client's GET /1.0, which every client requests first."""
+
+    def __init__(self) -> None:
+        self._key: object = None
+        self._response = msgspec.Raw(), ""
+
+    def render(self, request: ApiRequest) -> tuple[msgspec.Raw, str]:
+        """Return the response's metadata as JSON, and its ETag."""
+        node = request.node
+        # Everything that the response depends on, and that can change while the daemon runs.
+        key = (
+            (node.log, node.log.state.index, node.store.exclusion_reason, node.server_keypair.fingerprint),
+            (addresses_of(node.settings.get("core.https_address")), socket.gethostname()),
+            request.services.containers.runner.driver.version,
+            (request.caller.is_admin, request.project, _is_incus(request)),
+        )
+        if key != self._key:
+            config = render(node.settings.all()) if request.caller.is_admin else {}
+            etag = etag_of(config)
+            if _is_incus(request) and PASSWORD in config:
+                config[PASSWORD] = "true"
+            details = {"config": config, "environment": _environment(request) | {"project": request.project}}
+            self._key, self._response = key, (msgspec.Raw(msgspec.json.encode(_public_info(request) | details)), etag)
+        return self._response
+
+
+_info_cache = _InfoCache()
 
 
 def _is_incus(request: ApiRequest) -> bool:

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -43,6 +44,21 @@ def test_patch_merges_and_put_replaces(server: Daemon) -> None:
     server.patch("/1.0/profiles/patched", {"config": {"user.b": "2"}})
     info = server.get("/1.0/profiles/patched")
     assert (info["config"], info["description"]) == ({"user.a": "1", "user.b": "2"}, "kept")
+
+
+def test_server_information_is_not_shared_between_callers(
+    server: Daemon, client: tuple[KeyPair, tuple[Path, Path]]
+) -> None:
+    pair, paths = client
+    certificate = "".join(pair.certificate.splitlines()[1:-1])
+    trust = {"type": "client", "certificate": certificate, "restricted": True, "projects": ["default"]}
+    server.post("/1.0/certificates", trust)
+    for _ in range(2):
+        assert server.get("/1.0")["config"]["core.https_address"]
+        restricted: Any = curl(server, f"https://{server.address}/1.0", pair=paths)[1]["metadata"]
+        assert (restricted["auth"], restricted["config"]) == ("trusted", {})
+    assert [server.get(f"/1.0?project={name}")["environment"]["project"] for name in "ab"] == ["a", "b"]
+    server.delete(f"/1.0/certificates/{pair.fingerprint}")
 
 
 @pytest.mark.extension("etag")
