@@ -1,29 +1,45 @@
 """The `lxd-node` command, which runs and configures the daemon and administers its cluster."""
 
 import sys
+from collections import UserDict
+from importlib import import_module
+from typing import Any
 
 import click
 
-from lxdnode.node.cli import recovery
-from lxdnode.node.cli.activation import activateifneeded
-from lxdnode.node.cli.certificates import certificate, cluster_certificate
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.cluster import cluster
-from lxdnode.node.cli.completion import completion
-from lxdnode.node.cli.daemon import daemon, shutdown, version, waitready
-from lxdnode.node.cli.database import store
-from lxdnode.node.cli.doctor import doctor
-from lxdnode.node.cli.failover import failover
-from lxdnode.node.cli.history import history
-from lxdnode.node.cli.init import init
-from lxdnode.node.cli.orphans import adopt, forget
-from lxdnode.node.cli.ui import ui
 
 _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
+_MODULES = {
+    "activateifneeded": "activation",
+    "adopt": "orphans",
+    "certificate": "certificates",
+    "cluster": "cluster",
+    "completion": "completion",
+    "daemon": "daemon",
+    "doctor": "doctor",
+    "failover": "failover",
+    "forget": "orphans",
+    "history": "history",
+    "init": "init",
+    "shutdown": "daemon",
+    "store": "database",
+    "ui": "ui",
+    "version": "daemon",
+    "waitready": "daemon",
+}
+"""The module of this package that defines each command, as a function of the same name."""
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+class _LazyCommands(UserDict[str, Any]):
+    """Imports a command's module when the command is looked up. Importing all of them takes a third of a second."""
+
+    def __getitem__(self, name: str) -> Any:
+        return getattr(import_module(f"{__name__}.{self.data[name]}"), name)
+
+
+@click.group(commands=_LazyCommands(_MODULES), context_settings={"help_option_names": ["-h", "--help"]})
 def lxd_node() -> None:
     """Run lxd-node, a container manager with LXD's API, and administer its cluster.
 
@@ -36,14 +52,6 @@ def lxd_node() -> None:
     set LXD_DIR to the state directory.
     """
 
-
-for command in (
-    *(daemon, init, waitready, shutdown, activateifneeded, version, certificate, ui),
-    *(cluster, failover, history, store, doctor, adopt, forget, completion),
-):
-    lxd_node.add_command(command)
-for command in (recovery.recover, recovery.backup, recovery.restore, cluster_certificate):
-    cluster.add_command(command)
 
 _NO_TERMINAL = (
     "\nError: cannot prompt for input because there is no terminal: pass the value as an option (see "

@@ -8,6 +8,8 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.node.cli import recovery
+from lxdnode.node.cli.certificates import cluster_certificate
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.join import confirm_certificate, fetch_certificate, own_address, with_token
@@ -28,7 +30,7 @@ _LIST = ("name", "url", "role", "status", "message", "version", "heartbeat_age",
 _STATUS = ("name", "role", "phase", "heartbeat_age", "clock_skew", "applied", "certificate", "version")
 
 
-@click.group()
+@click.group(commands=[recovery.recover, recovery.backup, recovery.restore, cluster_certificate])
 def cluster() -> None:
     """Inspect and manage the cluster and its members."""
 

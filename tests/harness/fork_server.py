@@ -195,8 +195,8 @@ def _environment_block(environment: Mapping[str, str]) -> bytes:
 
 def _serve() -> list[str]:
     """Fork a supervisor and a child for each request on stdin. Return only in a child, with its command line."""
-    for module in ("lxdnode.node.cli", "lxdnode.node.daemon"):
-        importlib.import_module(module)
+    importlib.import_module("lxdnode.node.daemon")
+    dict(importlib.import_module("lxdnode.node.cli").lxd_node.commands)  # Looking up a command imports its module.
     gc.freeze()  # A collection in a child would copy every page.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     requests = socket.socket(fileno=os.dup(0))
