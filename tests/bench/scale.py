@@ -202,19 +202,25 @@ class _GrowingCluster:
         _create(leader, "large", leader.name)
         call = partial(leader.call, timeout=_TIMEOUT)
 
-        def list_at_once(level: int) -> None:
-            _in_parallel([partial(_download, leader, f"/1.0/instances?recursion={level}")] * _CLIENTS, _CLIENTS)
+        def list_at_once(path: str) -> None:
+            _in_parallel([partial(_download, leader, path)] * _CLIENTS, _CLIENTS)
 
         def export_container() -> None:
             call("POST", f"{container}/backups", {"name": "b", "compression_algorithm": "none"})
             _download(leader, f"{container}/backups/b/export")
             call("DELETE", f"{container}/backups/b")
 
-        def change_default_profile() -> None:
-            call("PATCH", "/1.0/profiles/default", {"config": {"user.note": "changed"}})
+        def change_default_profile(key: str) -> None:
+            call("PATCH", "/1.0/profiles/default", {"config": {key: "changed"}})
+            self._wait_until_quiet()  # The background work that follows is part of the load.
 
         loads: dict[str, Callable[[], object]] = {
-            **{f"lists_recursion{level}": partial(list_at_once, level) for level in range(3)},
+            **{
+                f"lists_recursion{level}": partial(list_at_once, f"/1.0/instances?recursion={level}")
+                for level in range(3)
+            },
+            "lists_leases": partial(list_at_once, f"/1.0/networks/{_BRIDGE['name']}/leases"),
+            "lists_volumes": partial(list_at_once, "/1.0/storage-volumes?recursion=1"),
             "file_upload": lambda: call("POST", f"{container}/files?path=/large", _content(mebibytes)),
             "container_export": export_container,
             "container_move": lambda: call(
@@ -223,7 +229,8 @@ class _GrowingCluster:
             "image_upload": lambda: call("POST", "/1.0/images", _image(mebibytes)),
             "image_export": lambda: _download(leader, leader.get("/1.0/images")[0] + "/export"),
             "database_snapshot": partial(_write_until_snapshot, leader),
-            "default_profile_change": change_default_profile,
+            "default_profile_change": partial(change_default_profile, "user.note"),
+            "default_profile_cloud_init": partial(change_default_profile, "cloud-init.user-data"),
         }
         for name, load in loads.items():
             row = {"load": name, "members": len(self.members), "containers": len(self._containers)}
