@@ -14,7 +14,7 @@ from quart_trio.wrappers import TrioResponse
 
 from lxdnode.node import errors
 from lxdnode.node.images.http_bodies import blocks
-from lxdnode.node.trio_util import SLICE_SIZE, take_turn
+from lxdnode.node.trio_util import next_slice, take_turn
 
 logger = structlog.get_logger(__name__)
 
@@ -64,10 +64,10 @@ def sync_list(items: Iterable[Any]) -> Response:
     the first slice, an exception can only break the connection.
     """
     remaining = iter(items)
-    first = list(islice(remaining, SLICE_SIZE))
-    if len(first) < SLICE_SIZE:
+    first, following = next_slice(remaining), list(islice(remaining, 1))
+    if not following:
         return sync(first)
-    start = encoder.encode(_SYNC | {"metadata": first}).removesuffix(b"]}")
+    start = encoder.encode(_SYNC | {"metadata": first + following}).removesuffix(b"]}")
     return TrioResponse(_ListBody(start, remaining), 200, content_type=JSON)
 
 
@@ -93,7 +93,7 @@ class _ListBody(ResponseBody):
         if not self.end:
             raise StopAsyncIteration
         await take_turn()
-        if items := list(islice(self._items, SLICE_SIZE)):
+        if items := next_slice(self._items):
             return b"," + encoder.encode(items)[1:-1]
         chunk, self.end = self.end, b""
         return chunk

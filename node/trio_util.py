@@ -3,6 +3,7 @@
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import Generic, Self, TypeVar
 
 import trio
@@ -55,6 +56,16 @@ async def take_turn() -> None:
         _turns.set(turns := trio.Lock())
     async with turns:
         pass
+
+
+def next_slice(items: Iterator[T]) -> list[T]:
+    """Return the next `SLICE_SIZE` items, or fewer if producing them takes 5 ms. The list is empty only at the end."""
+    result, started = [], time.perf_counter()
+    for item in islice(items, SLICE_SIZE):
+        result.append(item)
+        if time.perf_counter() - started > _SLICE_SECONDS:
+            break
+    return result
 
 
 class Sliced(Generic[T]):

@@ -202,11 +202,11 @@ async def dial(
             "set the member's core.https_address or cluster.https_address"
         )
     try:
-        with trio.fail_after(_CONNECT_TIMEOUT):
+        with trio.fail_after(_CONNECT_TIMEOUT) as timeout:
             raw = await trio.open_tcp_stream(host.strip("[]"), int(port))
             enable_tcp_keepalive(raw.socket)
             try:
-                step = _run_now if protocol == RAFT_PROTOCOL else _run_in_turn
+                step = _run_now if protocol == RAFT_PROTOCOL else partial(_run_in_turn, timeout)
                 return await _pinned_handshake(raw, _own_context(directory, protocol), pins, name, step)
             except BaseException:
                 await trio.aclose_forcefully(raw)
@@ -268,9 +268,14 @@ async def _run_now(step: Callable[[], str]) -> str:
     return step()
 
 
-async def _run_in_turn(step: Callable[[], str]) -> str:
-    """Run a handshake step after other long computations. Each takes milliseconds, and a list dials every member."""
+async def _run_in_turn(timeout: trio.CancelScope, step: Callable[[], str]) -> str:
+    """Run a handshake step after other long computations. Each takes milliseconds, and a list dials every member.
+
+    `timeout` is paused while the step waits, because that delay says nothing about the other member.
+    """
+    left, timeout.deadline = timeout.deadline - trio.current_time(), math.inf
     await take_turn()
+    timeout.deadline = trio.current_time() + left
     return step()
 
 

@@ -42,7 +42,7 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 _DELAY = 0.5
 """Seconds between a change and the write, so that a sequence such as create and start causes only one."""
-_SLOT_TIMEOUT = 0.25
+_SLOT_TIMEOUT = 0.05
 """Seconds after which the next job starts although the previous one still runs, for example waiting for a lock."""
 _TABLES = (CONTAINERS, STATUS, SNAPSHOTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
 _Job = tuple[Callable[[str], Awaitable[None]], str]

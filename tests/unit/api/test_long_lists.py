@@ -15,7 +15,7 @@ from tests.harness.inprocess_api import route, routes_of, single_member
 
 
 @pytest.mark.parametrize("is_stale", [False, True])
-@pytest.mark.parametrize("count", [0, 1, SLICE_SIZE - 1, SLICE_SIZE, SLICE_SIZE + 1, 3 * SLICE_SIZE])
+@pytest.mark.parametrize("count", [0, 1, SLICE_SIZE, SLICE_SIZE + 1, SLICE_SIZE + 2, 3 * SLICE_SIZE])
 async def test_body_equals_that_of_a_buffered_response(count: int, is_stale: bool) -> None:
     items = [{"number": [number]} for number in range(count)]
     streamed, buffered = (mark_stale(one, 7) if is_stale else one for one in (sync_list(items), sync(items)))

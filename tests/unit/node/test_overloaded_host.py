@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -81,6 +82,16 @@ async def test_query_to_unresponsive_member_times_out(
 ) -> None:
     with trio.fail_after(limit), pytest.raises(Unavailable, match="Member m2 has not responded to GET /states"):
         await member(monkeypatch, math.inf, heartbeats_for).query(2, "/states")
+
+
+async def test_connect_timeout_excludes_the_wait_for_a_turn(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers, "take_turn", partial(trio.sleep, 60))
+    with trio.move_on_after(4) as timeout:
+        assert await peers._run_in_turn(timeout, lambda: "") == ""
+        await trio.sleep_forever()
+    assert trio.current_time() == pytest.approx(64)
 
 
 @pytest.mark.parametrize(
