@@ -42,7 +42,7 @@ def freeze_startup_objects() -> None:
     """Exempt the modules and services that exist after startup from garbage collection.
 
     A full collection blocks the event loop, so it should scan only what was created later. Database records are not
-    tracked by the collector: with 40,000 of them, a full collection takes 6 ms.
+    tracked by the collector, but the lists and dictionaries in them may be.
     """
     gc.collect()
     gc.freeze()

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
+import msgspec
 import trio
 
 from lxdnode.drivers.devices.nic.keys import expand_network
@@ -115,8 +116,7 @@ async def by_network(view: View) -> dict[str, list[str]]:
     return {parent: sorted(names) for parent, names in result.items()}
 
 
-@dataclass(frozen=True)
-class _Candidate:
+class _Candidate(msgspec.Struct, frozen=True, gc=False):
     """A NIC's request for a static lease. If several request the same address, the highest `rank` wins."""
 
     id: str
@@ -125,14 +125,15 @@ class _Candidate:
     rank: tuple[bool, bool, float, float]
 
 
-def _candidates(instance: Expanded, member: int) -> list[_Candidate]:
+def _candidates(instance: Expanded, member: int) -> tuple[_Candidate, ...]:
     """Return the static lease requests of a container's NICs.
 
     Running containers rank first, then this member's, then the most recently used, which may still hold the lease.
     """
     container, status = instance.container, instance.status
     rank = (status.state != STOPPED, container.member == member, status.last_used_at, -container.created_at)
-    return [_Candidate(instance.id, nic.parent, host, rank) for nic in nics_of(instance) if (host := host_of(nic))]
+    hosts = ((nic.parent, host_of(nic)) for nic in nics_of(instance))
+    return tuple(_Candidate(instance.id, network, host, rank) for network, host in hosts if host)
 
 
 async def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
@@ -165,7 +166,7 @@ class StaticLeases:
     def __init__(self) -> None:
         self._changed = ChangedContainers(profile_settings=lambda profile: profile.devices)
         self._lock = trio.Lock()
-        self._by_container: dict[str, list[_Candidate]] = {}
+        self._by_container: dict[str, tuple[_Candidate, ...]] = {}
         """Lease requests by container ID, as of the last Raft index read."""
         self._resolved: tuple[HeldAddresses, dict[str, list[StaticLease]]] | None = None
         """The last result with the held addresses that it was built for, unless a request has changed since."""
@@ -181,8 +182,8 @@ class StaticLeases:
     async def _update(self, log: RaftNode, held: HeldAddresses) -> dict[str, list[StaticLease]]:
         view, known, held = View(log.state), self._by_container, dict(held)
         async for id in Sliced(self._changed.take(log, known)):
-            wanted = _candidates(expand(view, id), log.identity.member) if view.get(CONTAINERS, id) else []
-            if wanted != known.pop(id, []):
+            wanted = _candidates(expand(view, id), log.identity.member) if view.get(CONTAINERS, id) else ()
+            if wanted != known.pop(id, ()):
                 self._resolved = None
             if wanted:
                 known[id] = wanted

@@ -22,8 +22,11 @@ DEFAULT_PROJECT = "default"
 R = TypeVar("R", bound="Record")
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """Base class of database records. Fields have defaults so that records from older versions still decode."""
+class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Base class of database records. Fields have defaults so that records from older versions still decode.
+
+    Records are plain data without reference cycles, so the garbage collector need not track them.
+    """
 
 
 class Name(Record, frozen=True):

@@ -35,7 +35,7 @@ Replaced = tuple[int, tuple[bytes | None, ...]]
 RESULTS_KEPT = 65_536
 
 
-class RawRecord(msgspec.Struct, frozen=True):
+class RawRecord(msgspec.Struct, frozen=True, gc=False):
     """An encoded database record and the log index at which it was written."""
 
     value: bytes

@@ -1,5 +1,6 @@
 """Work that must not grow with the number of containers, or must not hold up the event loop that also runs Raft."""
 
+import gc
 from collections import Counter
 from itertools import count
 from pathlib import Path
@@ -83,7 +84,7 @@ async def test_simultaneous_lists_render_one_slice_per_pass_of_event_loop(node: 
     cache, rendered, passes = ContainerJsonCache(), Counter[int](), 0
 
     def more(id: str) -> dict[str, str]:
-        if IDS.index(id) >= SLICE_SIZE:  # Each list renders its first slice at once.
+        if IDS.index(id) > SLICE_SIZE:  # Each list renders its first slice at once.
             rendered[passes] += 1
         return {"id": id}
 
@@ -96,7 +97,7 @@ async def test_simultaneous_lists_render_one_slice_per_pass_of_event_loop(node: 
         while nursery.child_tasks:
             passes += 1
             await trio.lowlevel.checkpoint()
-    assert rendered.total() == 8 * (len(IDS) - SLICE_SIZE)
+    assert rendered.total() == 8 * (len(IDS) - SLICE_SIZE - 1)
     assert max(rendered.values()) <= 2 * SLICE_SIZE  # Within a pass, this task may run before or after the slice.
 
 
@@ -111,6 +112,7 @@ async def test_slow_items_shorten_a_slice(monkeypatch: pytest.MonkeyPatch) -> No
     async for item in trio_util.Sliced(range(10)):
         done.append(item)
     assert turns == [3, 6, 9]
+    assert len(trio_util.next_slice(map(done.append, range(10)))) == 3
 
 
 async def test_local_containers_follow_changes_without_scan(node: Any, read: set[str]) -> None:
@@ -160,6 +162,13 @@ async def test_recovery_jobs_run_in_turn_and_pass_a_blocked_one(
     release.set()
     await trio.sleep(10)
     assert written == [*IDS, "blocked", "blocked"]
+
+
+async def test_garbage_collector_does_not_scan_cached_records(node: Any) -> None:
+    view = node.store.view()
+    entry = (view.raw_record(CONTAINERS.name, "", "c0"), view.get(CONTAINERS, "c0"))
+    gc.collect()
+    assert not any(map(gc.is_tracked, (entry, *entry)))
 
 
 async def test_interrupted_reader_gets_remaining_containers_again(node: Any) -> None:
