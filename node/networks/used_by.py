@@ -17,7 +17,7 @@ from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedContainers, Expanded, expand
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
+from lxdnode.node.trio_util import Sliced, take_turn
 from lxdnode.raft.node import RaftNode
 
 _TYPES = ("bridged", "macvlan", "physical", "sriov", "ipvlan", "routed")
@@ -136,15 +136,27 @@ def _candidates(instance: Expanded, member: int) -> tuple[_Candidate, ...]:
     return tuple(_Candidate(instance.id, network, host, rank) for network, host in hosts if host)
 
 
-async def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[str, list[StaticLease]]:
+@dataclass(frozen=True)
+class _Resolved:
+    """The static leases by network, the held addresses that they were built for, and whether any request lost."""
+
+    leases: dict[str, list[StaticLease]]
+    held: HeldAddresses
+    is_contested: bool
+
+
+async def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> _Resolved:
     """Build each network's static DHCP leases, giving a contested address to only one NIC.
 
     Given duplicates, dnsmasq would use whichever file it happens to read first.
     """
-    owners = dict(held)
+    owners, is_contested = dict(held), False
 
     def wins(candidate: _Candidate, address: str) -> bool:
-        return bool(address) and owners.setdefault((candidate.network, address), candidate.id) == candidate.id
+        nonlocal is_contested
+        is_owner = owners.setdefault((candidate.network, address), candidate.id) == candidate.id
+        is_contested |= not is_owner
+        return is_owner
 
     result: dict[str, list[StaticLease]] = {}
     async for candidate in Sliced(sorted(candidates, key=lambda candidate: candidate.rank, reverse=True)):
@@ -154,7 +166,9 @@ async def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> dict[st
             if host.ipv6 and not wins(candidate, host.ipv6):
                 host = replace(host, ipv6="")
             result.setdefault(candidate.network, []).append(host)
-    return {network: sorted(hosts, key=lambda host: host.name) for network, hosts in result.items()}
+    await take_turn()
+    leases = {network: sorted(hosts, key=lambda host: host.name) for network, hosts in result.items()}
+    return _Resolved(leases, held, is_contested)
 
 
 class StaticLeases:
@@ -168,8 +182,8 @@ class StaticLeases:
         self._lock = trio.Lock()
         self._by_container: dict[str, tuple[_Candidate, ...]] = {}
         """Lease requests by container ID, as of the last Raft index read."""
-        self._resolved: tuple[HeldAddresses, dict[str, list[StaticLease]]] | None = None
-        """The last result with the held addresses that it was built for, unless a request has changed since."""
+        self._resolved: _Resolved | None = None
+        """The last result, unless it may have changed since."""
 
     async def by_network(self, log: RaftNode, held: HeldAddresses = _NONE_HELD) -> dict[str, list[StaticLease]]:
         """Return each network's static leases in the latest database state, sorted by container name.
@@ -183,13 +197,22 @@ class StaticLeases:
         view, known, held = View(log.state), self._by_container, dict(held)
         async for id in Sliced(self._changed.take(log, known)):
             wanted = _candidates(expand(view, id), log.identity.member) if view.get(CONTAINERS, id) else ()
-            if wanted != known.pop(id, ()):
+            if not self._is_unaffected(known.pop(id, ()), wanted):
                 self._resolved = None
             if wanted:
                 known[id] = wanted
-        if self._resolved is None or self._resolved[0] != held:
-            self._resolved = held, await _resolve([lease for id in sorted(known) for lease in known[id]], held)
-        return self._resolved[1]
+        if self._resolved is None or self._resolved.held != held:
+            self._resolved = await _resolve([lease for id in sorted(known) for lease in known[id]], held)
+        return self._resolved.leases
+
+    def _is_unaffected(self, old: tuple[_Candidate, ...], new: tuple[_Candidate, ...]) -> bool:
+        """Return whether the last result holds after a container's requests have changed.
+
+        Every start, stop and move changes a rank, which matters only while an address is contested.
+        """
+        if self._resolved is None or self._resolved.is_contested:
+            return old == new
+        return [(one.network, one.host) for one in old] == [(one.network, one.host) for one in new]
 
 
 def host_of(nic: Nic) -> StaticLease | None:

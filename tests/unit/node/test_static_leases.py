@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Container, Expanded, Status, expand
 from lxdnode.node.networks import used_by
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -86,3 +88,19 @@ async def test_full_rescan_after_joining_cluster(tmp_path: Path, nursery: trio.N
     hosts = used_by.StaticLeases()
     assert await ends(hosts, own) == {"br0": ["a", "b"]}
     assert await ends(hosts, joined) == {"br0": ["c", "d"]}
+
+
+async def test_start_rebuilds_leases_only_if_an_address_is_contested(tmp_path: Path, nursery: trio.Nursery) -> None:
+    store, hosts = await store_with("ab", tmp_path, nursery), used_by.StaticLeases()
+
+    async def change_status(id: str, hwaddr: str, state: str) -> dict[str, list[StaticLease]]:
+        await put(store, STATUS, id, replace(with_address(hwaddr), state=state))
+        return await hosts.by_network(store.log)
+
+    leases = await change_status("a", "01", "Stopped")
+    assert await change_status("a", "01", "Running") is leases
+    await change_status("b", "01", "Stopped")
+    for winner, loser in ("ba", "ab"):
+        await change_status(loser, "01", "Stopped")
+        [listed] = (await change_status(winner, "01", "Running")).values()
+        assert [host.name for host in listed] == [winner]
