@@ -3,6 +3,7 @@
 Also chooses free subnets for new networks, and renames networks.
 """
 
+import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -143,9 +144,11 @@ class Networks(ResourceReconciler[Network]):
         """Update the static DHCP leases whenever containers or profiles change, until cancelled."""
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
+                # A pass costs 0.5 s of CPU with 10,000 leases. Without jitter, all members would be busy at once.
+                await trio.sleep(random.uniform(0, pause_between_scans(sum(map(len, self._hosts.values())), 0)))
                 changes.discard_pending()  # One pass covers them all.
                 await self._write_hosts()
-                await trio.sleep(pause_between_scans(sum(map(len, self._hosts.values())), _MIN_LEASE_WRITE_INTERVAL))
+                await trio.sleep(_MIN_LEASE_WRITE_INTERVAL)
 
     async def write_static_leases(self, container: Expanded) -> None:
         """Ensure that a local container's static DHCP leases are written, before it requests an address."""
