@@ -41,7 +41,7 @@ def load(name: str) -> Any:
 @cache
 def comparisons(mode: str) -> dict[str, Comparison]:
     """Return the rows of one of the `MODES`, without those that measure only the benchmark's client."""
-    rows = compare(*(sorted((RESULTS / mode).rglob(f"{side}-*.json")) for side in ("node", "baseline")))
+    rows = compare(*(sorted((RESULTS / mode).glob(f"{side}-*.json")) for side in ("node", "baseline")))
     return {name: row for name, row in rows.items() if not name.startswith("calibrate")}
 
 
