@@ -28,7 +28,9 @@ async def test_unused_profile_reads_local_state_only_if_it_has_or_had_a_size(
             reads.append(name)
             return super().get(kind, name, type)
 
-    node: Any = SimpleNamespace(store=store, member=1, locks=Locks(), local_state=CountingState(tmp_path / "notes"))
+    node: Any = SimpleNamespace(
+        store=store, log=log, member=1, locks=Locks(), local_state=CountingState(tmp_path / "notes")
+    )
     runner: Any = SimpleNamespace(discovered=trio.Event())
     runner.discovered.set()
 
