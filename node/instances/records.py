@@ -288,7 +288,7 @@ def profile_users(view: View, profile_id: str) -> Iterator[str]:
 
 
 def pause_between_scans(count: int, minimum: float) -> float:
-    """Return the seconds that a background task pauses after it has scanned `count` containers.
+    """Return the seconds that a background task pauses between two scans of `count` containers.
 
     The pause grows by a millisecond per container, so that the task's share of the CPU stays the same.
     """
