@@ -17,7 +17,7 @@ from tests.harness.daemons import Daemon
 from tests.harness.fork_server import ForkServers
 from tests.harness.namespaces import run
 from tests.harness.results import ResultRecorder
-from tests.harness.skips import StrictSkips
+from tests.harness.skips import StrictSkips, is_expected, is_not_applicable
 
 IDS = "root:100000:1000000000\n"
 """The ID range that /etc/subuid and /etc/subgid grant to root during the tests.
@@ -38,17 +38,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--strict-skips", action="store_true", help="fail tests that are skipped unexpectedly on this host"
     )
-    parser.addoption("--results", type=Path, metavar="FILE", help="write the results for scripts/check to FILE")
+    parser.addoption("--no-skips", action="store_true", help="fail tests that are skipped for what this host lacks")
+    parser.addoption("--results", metavar="FILE", help="write each outcome and duration to FILE, or with - to stdout")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Enable the harness's plugins, and leave the slow tests out of a plain `pytest tests/unit`."""
-    if config.option.strict_skips:
-        config.pluginmanager.register(StrictSkips())
+    if config.option.no_skips or config.option.strict_skips:
+        config.pluginmanager.register(StrictSkips(is_not_applicable if config.option.no_skips else is_expected))
     if config.option.results:
-        config.pluginmanager.register(ResultRecorder(None if hasattr(config, "workerinput") else config.option.results))
+        config.pluginmanager.register(ResultRecorder(config))
     if not config.option.markexpr and [Path(arg).resolve() for arg in config.args] == [_TESTS / "unit"]:
-        config.option.markexpr = "not slow"
+        config.option.markexpr = "not slow and not release"
 
 
 @pytest.hookimpl(trylast=True)

@@ -1,4 +1,7 @@
-"""Record the results of the tests that are marked `extension`, from which scripts/check derives its report."""
+"""Record the outcome and duration of each test, for scripts/check and scripts/release-check.
+
+A results file has one JSON object per line, so that it survives an interruption and merges line by line.
+"""
 
 import subprocess
 from collections.abc import Generator, Iterable
@@ -9,37 +12,48 @@ import msgspec
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+STDOUT_PREFIX = "RESULT "
+"""Starts each result that `--results=-` prints. Output is the only channel that all virtual machines have."""
 
 
-class Result(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The outcome of one test. `stand_in` names the service or hardware that the test replaces with a fake."""
+class Result(msgspec.Struct, omit_defaults=True):
+    """The outcome of one test.
 
-    outcome: Literal["passed", "failed", "skipped"]
-    extensions: list[str]
+    Attributes:
+        test: A pytest node ID, or a command line.
+        commit: The tested commit; empty outside a Git repository.
+        seconds: Elapsed time, including the setup and teardown of fixtures.
+        extensions: The API extensions that the test verifies.
+        stand_in: The service or hardware that the test replaces with a fake.
+    """
+
+    test: str
+    outcome: Literal["passed", "failed", "skipped", "not run"]
+    commit: str = ""
+    seconds: float = 0
+    extensions: list[str] = []
     stand_in: str = ""
 
 
-class Run(msgspec.Struct, frozen=True):
-    """The results of one pytest run, by test ID. `commit` is None outside a Git repository."""
-
-    commit: str | None
-    tests: dict[str, Result]
+def load(path: Path) -> list[Result]:
+    """Read a results file. A missing file has no results."""
+    return msgspec.json.Decoder(Result).decode_lines(path.read_bytes()) if path.exists() else []
 
 
-def current_commit() -> str | None:
-    """Return the ID of the checked-out commit, or None if Git cannot tell."""
+def current_commit(root: Path = ROOT) -> str:
+    """Return the abbreviated ID of the checked-out commit, or "" if Git cannot tell."""
     try:
-        done = subprocess.run(["git", "-C", ROOT, "rev-parse", "HEAD"], capture_output=True, text=True, check=True)
+        done = subprocess.run(["git", "-C", root, "rev-parse", "HEAD"], capture_output=True, text=True, check=True)
     except (OSError, subprocess.CalledProcessError):
-        return None
-    return done.stdout.strip()
+        return ""
+    return done.stdout[:12]
 
 
-def extension_state(name: str, here: Iterable[Result], lab: Run | None) -> str:
-    """Describe the strongest evidence that an extension works, given the results of this host and of the lab."""
+def extension_state(name: str, here: Iterable[Result], recorded: Iterable[Result]) -> str:
+    """Describe the strongest evidence that an extension works, given this host's results and the committed ones."""
     local = [result for result in here if name in result.extensions]
-    remote = [result for result in lab.tests.values() if name in result.extensions] if lab else []
-    for results, place in ((local, "here"), (remote, f"in the lab at {lab.commit if lab else '':.8}")):
+    remote = [result for result in recorded if name in result.extensions]
+    for results, place in ((local, "here"), (remote, "in the release check")):
         if any(result.outcome == "failed" for result in results):
             return f"failed {place}"
         if any(result.outcome == "passed" and not result.stand_in for result in results):
@@ -51,15 +65,17 @@ def extension_state(name: str, here: Iterable[Result], lab: Run | None) -> str:
 
 
 class ResultRecorder:
-    """Pytest plugin that writes a `Run` to `path`. An xdist worker passes None and only annotates its reports."""
+    """Pytest plugin that writes each test's `Result` to the file of `--results` as soon as the test has ended."""
 
-    def __init__(self, path: Path | None) -> None:
-        self._path = path
-        self._run = Run(current_commit(), {})
-        if path and path.exists():  # A retry runs only some files, so the other results are kept.
-            earlier = msgspec.json.decode(path.read_bytes(), type=Run)
-            if earlier.commit == self._run.commit:
-                self._run.tests.update(earlier.tests)
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self._path = None if config.option.results == "-" else Path(config.option.results).resolve()
+        self._is_worker = hasattr(config, "workerinput")  # An xdist worker only annotates its reports.
+        self._commit = current_commit()
+        self._running: dict[str, Result] = {}
+        if self._path and not self._is_worker:
+            self._path.parent.mkdir(exist_ok=True)
+            self._path.write_text("")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
@@ -70,12 +86,31 @@ class ResultRecorder:
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        properties = dict(report.user_properties)
-        is_decisive = report.failed or report.skipped or (report.passed and report.when == "call")
-        if properties.get("extensions") and is_decisive:
-            self._run.tests[report.nodeid] = msgspec.convert({**properties, "outcome": report.outcome}, Result)
+        if self._is_worker:
+            return
+        fields = dict(report.user_properties, test=report.nodeid, outcome="passed", commit=self._commit)
+        result = self._running.setdefault(report.nodeid, msgspec.convert(fields, Result))
+        result.seconds = round(result.seconds + report.duration, 2)
+        if not report.passed and result.outcome != "failed":
+            result.outcome = report.outcome
+        if report.failed and not self._path:  # The summary may be hours away, or never come.
+            self._print(report.longreprtext)
+        if report.when not in ("setup", "call"):  # The teardown, or the crash of a worker.
+            self._write(self._running.pop(report.nodeid))
 
     def pytest_sessionfinish(self) -> None:
+        """Keep a failure whose teardown was interrupted."""
+        for result in self._running.values():
+            if result.outcome == "failed":
+                self._write(result)
+
+    def _write(self, result: Result) -> None:
+        line = msgspec.json.encode(result).decode()
         if self._path:
-            self._path.parent.mkdir(exist_ok=True)
-            self._path.write_bytes(msgspec.json.format(msgspec.json.encode(self._run, order="deterministic")) + b"\n")
+            with self._path.open("a") as file:
+                print(line, file=file)
+        else:
+            self._print(STDOUT_PREFIX + line)
+
+    def _print(self, text: str) -> None:
+        self._config.get_terminal_writer().write(f"\n{text}\n", flush=True)

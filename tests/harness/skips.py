@@ -48,7 +48,6 @@ _EXPECTED: dict[str, Callable[..., bool]] = {
     r"needs at least two CPUs": _always,
     r"the attack lost every race": _always,
     r"this clone lacks the history": _always,
-    r"only on request: ": _always,
     r"not applicable: ": _always,
 }
 """Patterns for the start of a reason, each with a check that receives its groups. The first match decides."""
@@ -62,15 +61,23 @@ def is_expected(reason: str) -> bool:
     return False
 
 
+def is_not_applicable(reason: str) -> bool:
+    """Return whether a test was skipped because its case does not exist, and not for something that the host lacks."""
+    return reason.startswith("not applicable: ")
+
+
 class StrictSkips:
-    """Pytest plugin that turns each unexpected skip into a failure."""
+    """Pytest plugin that turns a skip into a failure, unless `allows` accepts its reason."""
+
+    def __init__(self, allows: Callable[[str], bool]) -> None:
+        self._allows = allows
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         if report.skipped and isinstance(report.longrepr, tuple):
             reason = report.longrepr[2].removeprefix("Skipped: ")
-            if not is_expected(reason):
+            if not self._allows(reason):
                 report.outcome = "failed"
                 report.longrepr = f"Unexpected skip: {reason}. Install what is missing, or see tests/harness/skips.py"
         return report

@@ -1,10 +1,9 @@
 """All members are evacuated, upgraded and restored in turn, while a client writes to a PostgreSQL guest.
 
-The guest is moved eight times, which takes minutes, so the test runs only with TEST_MAINTENANCE=1.
+The guest is moved eight times, which takes minutes, so the test runs only in scripts/release-check.
 """
 
 import itertools
-import os
 import threading
 import time
 from collections.abc import Iterator
@@ -19,9 +18,8 @@ from tests.harness.versions import NEXT_VERSION, patch_release
 from tests.harness.workloads.pgbench import PgbenchDatabase
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.timeout(1800),
-    pytest.mark.skipif(not os.environ.get("TEST_MAINTENANCE"), reason="only on request: set TEST_MAINTENANCE=1"),
+    pytest.mark.release,
 ]
 PSQL = ("runuser", "-u", "postgres", "--", "psql", "--tuples-only", "--no-align", "bank")
 BATCH = 20

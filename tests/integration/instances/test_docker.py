@@ -1,9 +1,7 @@
 """Debian's Docker in an unprivileged container, as doc/docker.md describes it.
 
-The guest image takes 450 MB and needs mmdebstrap, so the test runs only with TEST_DOCKER=1.
+The guest image takes 450 MB and needs mmdebstrap, so the test runs only in scripts/release-check.
 """
-
-import os
 
 import pytest
 
@@ -11,9 +9,8 @@ from tests.harness.daemons import Daemon, within
 from tests.harness.debian import debian_with_docker
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not os.environ.get("TEST_DOCKER"), reason="only on request: set TEST_DOCKER=1"),
+    pytest.mark.release,
 ]
 KEYS = ("security.nesting", "security.syscalls.intercept.mknod", "security.syscalls.intercept.setxattr")
 _BUILD = """

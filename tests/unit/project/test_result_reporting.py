@@ -4,9 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import msgspec
-
-from tests.harness.results import ROOT, Result, Run, extension_state
+from tests.harness.results import ROOT, Result, extension_state, load
 
 _SAMPLE = """
 import pytest
@@ -37,8 +35,8 @@ def test_states_follow_the_results_of_a_strict_run(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", *options, f"--results={results}", str(sample)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert "2 failed, 2 passed, 1 skipped" in done.stdout, done
-    here = msgspec.json.decode(results.read_bytes(), type=Run).tests.values()
-    assert [extension_state(name, here, None) for name in ("real", "faked", "zfs", "root", "silent", "other")] == [
+    here = load(results)
+    assert [extension_state(name, here, []) for name in ("real", "faked", "zfs", "root", "silent", "other")] == [
         "passed here",
         "tested against a stand-in only (MAAS)",
         "not verified: skipped here",
@@ -48,7 +46,8 @@ def test_states_follow_the_results_of_a_strict_run(tmp_path: Path) -> None:
     ]
 
 
-def test_lab_result_counts_unless_the_test_fails_here() -> None:
-    lab = Run("0123456789abcdef", {"test": Result("passed", ["zfs"])})
-    assert extension_state("zfs", [Result("skipped", ["zfs"])], lab) == "passed in the lab at 01234567"
-    assert extension_state("zfs", [Result("failed", ["zfs"])], lab) == "failed here"
+def test_recorded_result_counts_unless_the_test_fails_here() -> None:
+    recorded = [Result("test", "passed", extensions=["zfs"])]
+    skipped = Result("test", "skipped", extensions=["zfs"])
+    assert extension_state("zfs", [skipped], recorded) == "passed in the release check"
+    assert extension_state("zfs", [Result("test", "failed", extensions=["zfs"])], recorded) == "failed here"

@@ -1,0 +1,1 @@
+"""The release check: its parts, their records and its command line."""

@@ -1,0 +1,71 @@
+"""The parts of the release check."""
+
+import re
+from dataclasses import dataclass
+
+PRODUCT = ("api", "node", "drivers", "raft", "constraints.txt", ":!*.md", ":!api/web")
+"""Git pathspecs of the daemon's code."""
+_HOST = (".venv/bin/pytest", "--timeout=1800")
+_LAB = ("scripts/lab",)
+_UML = ("scripts/uml",)
+
+
+@dataclass(frozen=True)
+class Part:
+    """A group of checks with one record.
+
+    Attributes:
+        summary: What the part checks.
+        marker: Pytest marker of its tests, if it has any.
+        pattern: Regular expression that the IDs of those tests contain. Without one, the part has the marker's
+            tests that no other part has.
+        runner: Command that takes pytest's arguments.
+        commands: Shell commands, each of which counts as one test.
+        covers: Git pathspecs. A change to them, or to the test's own file, makes a result out of date.
+    """
+
+    summary: str
+    marker: str = ""
+    pattern: str = ""
+    runner: tuple[str, ...] = _HOST
+    commands: tuple[str, ...] = ()
+    covers: tuple[str, ...] = PRODUCT
+
+
+def _without_drivers(*names: str) -> tuple[str, ...]:
+    return (*PRODUCT, *(f":!drivers/storage/{name}" for name in names))
+
+
+PARTS = {
+    "lab": Part("AppArmor, cgroup v2, VLANs and devices", "lab", runner=_LAB),
+    "zfs": Part("ZFS pools", "lab", "zfs", _LAB, covers=_without_drivers("lvm", "ceph")),
+    "lvm": Part("LVM pools", "lab", "lvm", _LAB, covers=_without_drivers("zfs", "ceph")),
+    "ceph": Part("Ceph pools", "lab", "ceph", _UML, covers=_without_drivers("zfs", "lvm")),
+    # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.
+    "criu": Part("checkpoints and live migration", "lab", r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)"),
+    "docker": Part("Docker in a container", "release", r"test_docker\.py"),
+    "maintenance": Part("a rolling upgrade under database load", "release", r"test_rolling_maintenance\.py"),
+    "endurance": Part("fault sweeps, chaos and long simulations", "release"),
+    "package": Part(
+        "the Debian packages under systemd",
+        commands=("scripts/test-package bookworm", "scripts/test-package trixie"),
+        covers=("api", "node", "drivers", "raft", "debian", "constraints.txt", "setup.*", "scripts/*package"),
+    ),
+    "peers": Part(
+        "LXD's responses, and the suites of LXD and its clients",
+        commands=(
+            "scripts/clients pylxd",
+            "scripts/clients ansible",
+            "scripts/clients incus",
+            "scripts/compare",
+            "scripts/compare migration",
+        ),
+        covers=(*PRODUCT, "tests/clients", "tests/compat"),
+    ),
+}
+
+
+def part_of(marker: str, test: str) -> Part:
+    """Return the one part that runs a test with the given marker and node ID."""
+    candidates = sorted((part for part in PARTS.values() if part.marker == marker), key=lambda part: not part.pattern)
+    return next(part for part in candidates if re.search(part.pattern, test))
