@@ -79,3 +79,18 @@ def check_refresh_of_copy(server: Daemon) -> None:
     check_refresh(server, "c1", server, "c2", "c1", "c2")
     server.lxc("stop", "--force", "c1")  # `lxc` has given the copy the same MAC address.
     check_rebuild(server, "c2", server.get(C1)["config"]["volatile.base_image"])
+
+
+def check_evacuation(owner: Daemon, api: Daemon) -> None:
+    """Evacuate and restore the member that runs c1, and check c1's files. The snapshot s1 is left behind."""
+    write(api, "in the snapshot")
+    api.post(f"{C1}/snapshots", {"name": "s1"})
+    api.patch(C1, {"config": {"cluster.evacuate": "migrate"}})
+    for action in ("evacuate", "restore"):
+        write(api, f"before {action}")
+        api.call("POST", f"/1.0/cluster/members/{owner.name}/state", {"action": action}, timeout=120)
+        container = api.get(C1)
+        assert (container["status"], container["location"] == owner.name) == ("Running", action == "restore")
+        assert api.lxc("exec", "c1", "--", "cat", "/root/note").stdout.decode() == f"before {action}"
+    api.put(C1, {"restore": "s1"})
+    assert read(api) == "in the snapshot"

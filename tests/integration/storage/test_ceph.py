@@ -16,7 +16,16 @@ from tests.harness import failover, pool_recovery
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.lxd import Lxd, find_lxd
-from tests.harness.pools import C1, check_refresh_of_copy, check_restore_after_restart, create, read, start, write
+from tests.harness.pools import (
+    C1,
+    check_evacuation,
+    check_refresh_of_copy,
+    check_restore_after_restart,
+    create,
+    read,
+    start,
+    write,
+)
 from tests.harness.requirements import require_ceph
 from tests.harness.servers import PREFIX, _import_image
 
@@ -109,6 +118,11 @@ def test_snapshot_restore_after_daemon_restart(pool: CephCluster) -> None:
 def test_copy_is_refreshed(pool: CephCluster) -> None:
     launch(pool)
     check_refresh_of_copy(pool.one)
+
+
+def test_container_is_evacuated(pool: CephCluster) -> None:
+    launch(pool)
+    check_evacuation(pool.one, pool.two)
 
 
 @pytest.mark.extension("storage_driver_ceph")
@@ -392,7 +406,7 @@ def test_pool_of_lxd_is_recovered(place: CephCluster, lxd: Lxd, image: bytes) ->
     create(lxd, "new", "origin", _import_image(lxd, image))
     lxd.post("/1.0/instances", {"name": "web-1", "source": {"type": "copy", "source": "origin"}})
     lxd.delete("/1.0/instances/origin")  # It remains as a zombie.
-    lxd.post(f"{POOLS}/old/volumes/custom", {"name": "my-data"})
+    lxd.post(f"{POOLS}/new/volumes/custom", {"name": "my-data"})
     disk = {"type": "disk", "pool": "new", "source": "my-data", "path": "/srv"}
     lxd.patch("/1.0/instances/web-1", {"devices": {"data": disk}})
     pool_recovery.set_state(lxd, "start")
