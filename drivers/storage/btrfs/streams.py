@@ -16,7 +16,7 @@ from lxdnode.drivers import command, sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import is_directory
-from lxdnode.drivers.storage.btrfs import subvolumes
+from lxdnode.drivers.storage.btrfs import default_acl, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
@@ -39,14 +39,28 @@ async def send(path: Path, base: Path | None) -> AsyncGenerator[bytes, None]:
     Raises:
         DriverError: Sending failed, possibly after some blocks were yielded.
     """
+    acl, base_acl = await _default_acls(path, base)
     async with command.running(*_send_command(path, base), name=f"sending {path}", stdout=subprocess.PIPE) as process:
-        async for block in tar_transfer.blocks(process):
-            yield bytes(block)
+        blocks = tar_transfer.blocks(process)
+        async with aclosing(default_acl.set_last(blocks, acl)) as corrected:
+            async for block in corrected if acl or base_acl else blocks:
+                yield bytes(block)
 
 
 async def save(path: Path, base: Path | None, file: Path) -> None:
     """Write the send stream of a read-only subvolume to a new file."""
-    await command.run(*_send_command(path, base), "-f", file)
+    if not any(await _default_acls(path, base)):
+        await command.run(*_send_command(path, base), "-f", file)
+        return
+    with subvolumes.wrap_errors(f"Failed to write {file}"):
+        async with await trio.open_file(file, "wb") as output, aclosing(send(path, base)) as blocks:
+            async for block in blocks:
+                await output.write(block)
+
+
+async def _default_acls(path: Path, base: Path | None) -> tuple[bytes, bytes]:
+    with subvolumes.wrap_errors(f"Failed to read the default ACL of {path}"):
+        return await trio.to_thread.run_sync(lambda: (default_acl.read(path), default_acl.read(base)))
 
 
 def _send_command(path: Path, base: Path | None) -> list[str | Path]:

@@ -14,6 +14,7 @@ from hashlib import sha256
 
 import trio
 
+from lxdnode.drivers.chunk_reader import ChunkReader
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.ceph.images import RbdImages
@@ -27,21 +28,12 @@ _NAME, _SIZE, _DATA, _ZEROS, _END = b"t", b"s", b"w", b"z", b"e"
 _LENGTH, _NUMBER, _EXTENT = struct.Struct("<I"), struct.Struct("<Q"), struct.Struct("<QQ")
 
 
-class _Reader:
+class _Reader(ChunkReader):
     """Parser for an RBD diff stream. Methods raise `DriverError` if the stream is truncated."""
 
-    def __init__(self, chunks: AsyncIterator[bytes]) -> None:
-        self._chunks = chunks
-        self._buffer = bytearray()
-
     async def take(self, count: int) -> bytes:
-        while len(self._buffer) < count:
-            chunk = await anext(self._chunks, None)
-            if chunk is None:
-                raise DriverError("The RBD image stream ended unexpectedly")
-            self._buffer += chunk
-        taken = bytes(self._buffer[:count])
-        del self._buffer[:count]
+        if len(taken := await self.read(count)) < count:
+            raise DriverError("The RBD image stream ended unexpectedly")
         return taken
 
     async def numbers(self, shape: struct.Struct) -> tuple[int, ...]:
