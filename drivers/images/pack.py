@@ -3,7 +3,9 @@
 import os
 import subprocess
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -12,8 +14,10 @@ import trio
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.metadata import NAME
+from lxdnode.drivers.images.tar_unshift import unshift
 from lxdnode.drivers.linux.idmap import IdMap, to_container
 from lxdnode.drivers.linux.walk import walk_bottom_up
+from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import is_directory
 
 _BLOCK = 1 << 20
@@ -52,21 +56,46 @@ async def pack(
         (texts / NAME).write_bytes(metadata)
         os.utime(texts / NAME, (0, 0))
         mapped = await trio.to_thread.run_sync(_owner_maps, volume / "rootfs", shifted, texts, "/texts")
-        argv = (
-            *("tar", *compressors.for_tar(compressor), *_OPTIONS, *_REPRODUCIBLE_OPTIONS, *_SPARSE_OPTIONS, *mapped),
+        arguments = (
+            *(*_OPTIONS, *_REPRODUCIBLE_OPTIONS, *_SPARSE_OPTIONS, *mapped),
             *("-cf", "-", "-C", "/texts", NAME, "-C", "/volume", *parts),
         )
-        reads = {"/texts": texts, "/volume": volume}
+        packing = partial(_packing, arguments, {"/texts": texts, "/volume": volume}, compressor, shifted)
         if compressor == compressors.SQUASHFS:
             with tempfile.TemporaryFile(dir=spool) as file:
-                await sandbox.run(*argv, reads=reads, stdout=file.fileno())
+                async with packing(file.fileno()):
+                    pass
                 while data := await trio.to_thread.run_sync(file.read, _BLOCK):
                     await write(data)
             return
-        async with sandbox.running(*argv, name=f"packing {volume}", reads=reads, stdout=subprocess.PIPE) as process:
+        async with packing(subprocess.PIPE) as process:
             assert process.stdout is not None
             while block := await process.stdout.receive_some(_BLOCK):
                 await write(bytes(block))
+
+
+@asynccontextmanager
+async def _packing(
+    arguments: Sequence[str], reads: sandbox.Mounts, compressor: str, shifted: IdMap, stdout: int
+) -> AsyncIterator[trio.Process]:
+    """Run tar and the compressor, and yield the process that writes the image to `stdout`."""
+    run_tar = partial(sandbox.running, "tar", name=f"packing {reads['/volume']}", reads=reads)
+    if not shifted:
+        async with run_tar(*compressors.for_tar(compressor), *arguments, stdout=stdout) as tar:
+            yield tar
+        return
+    compress = compressors.command(compressor) or ("cat",)
+    async with (
+        run_tar(*arguments, stdout=subprocess.PIPE) as tar,
+        sandbox.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=stdout) as writer,
+        aclosing(unshift(tar_transfer.blocks(tar), shifted)) as blocks,
+    ):
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(tar_transfer.feed, writer, blocks)
+                yield writer
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
 
 
 def _owner_maps(root: Path, entries: IdMap, scratch: Path, sandbox_path: str) -> list[str]:

@@ -88,11 +88,14 @@ def _set_mode(name: str, directory: int, mode: int) -> None:
 
 def _shifted_attributes(path: str, translate: Translate) -> dict[str, bytes]:
     """Return a file's ACL and capability xattrs with their IDs translated."""
-    xattrs = {name: value for name in _names(path) if (value := _read(path, name))}
-    kept = {name: acl[:4] + b"".join(_entries(acl[4:], translate)) for name, acl in xattrs.items() if name in _ACLS}
-    if _CAPABILITIES in xattrs:
-        kept[_CAPABILITIES] = _capabilities(xattrs[_CAPABILITIES], translate)
-    return kept
+    return {name: translate_xattr(name, value, translate) for name in _names(path) if (value := _read(path, name))}
+
+
+def translate_xattr(name: str, value: bytes, translate: Translate) -> bytes:
+    """Return an extended attribute's value with its IDs translated. Only ACLs and capabilities contain any."""
+    if name in _ACLS:
+        return value[:4] + b"".join(_entries(value[4:], translate))
+    return _capabilities(value, translate) if name == _CAPABILITIES else value
 
 
 def _names(path: str) -> Sequence[str]:
