@@ -282,8 +282,15 @@ async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]
             yield bytes(block)
 
 
-async def unpack(plain: Path, member: str, volume: Path) -> None:
-    """Extract the directory `member` of an uncompressed tarball into an existing volume directory."""
+async def unpack(plain: Path, member: str, volume: Path, *, with_top: bool = False) -> None:
+    """Extract the directory `member` of an uncompressed tarball into an existing volume directory.
+
+    Args:
+        with_top: Also give `volume` the owner, mode and attributes of `member`. The top directory of a custom volume
+            belongs to the guest, and that of a container's volume to the host.
+    """
     depth = member.count("/") + 1
-    options = ("-p", *_ATTRIBUTES, f"--strip-components={depth}", *_LITERAL_NAMES, "-C", "/volume")
+    # tar skips a member whose whole name is stripped. The flag S leaves the targets of symlinks alone.
+    rename = f"--transform=s,^{'/'.join(['[^/]*'] * depth)},.,S" if with_top else f"--strip-components={depth}"
+    options = ("-p", *_ATTRIBUTES, rename, *_LITERAL_NAMES, "-C", "/volume")
     await sandbox.run("tar", *options, "-xf", "/archive", member, reads={"/archive": plain}, writes={"/volume": volume})

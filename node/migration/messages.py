@@ -23,8 +23,6 @@ BLOCK = 4
 """`MigrationFSType` value BLOCK_AND_RSYNC, for block volumes that are sent as raw bytes."""
 BTRFS_FEATURES = frozenset({"migration_header", "header_subvolumes"})
 """btrfs migration features: the source first lists its streams, and sends nested subvolumes as separate streams."""
-EXTENDED_RSYNC_FEATURES = frozenset({"links", "acls", "checksum"})
-"""rsync features that only lxd-node supports: hard links, ACLs and comparison by checksum."""
 LIVE = 0
 """`CRIUType` value CRIU_RSYNC: a live migration, with the checkpoint sent over a separate websocket."""
 STATELESS = 2

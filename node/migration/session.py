@@ -55,8 +55,8 @@ FS_SOCKET = "fs"
 CRIU_SOCKET = "criu"
 SOCKET_NAMES = (CONTROL, FS_SOCKET)
 LIVE_SOCKET_NAMES = (*SOCKET_NAMES, CRIU_SOCKET)
-_OFFERED_FEATURES = frozenset({"xattrs", "delete"})
-"""rsync features that the source always offers."""
+_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls"})
+"""rsync features that the source always offers. LXD ignores the last two."""
 _COMPRESS = frozenset({"compress"})
 _HEADER_TIMEOUT = 30.0
 """Seconds within which a connected sink must send its header. The source container is locked during the wait."""

@@ -169,7 +169,9 @@ class VolumeBackups:
             content_type=saved.content_type,
         )
         driver = volume.keys_of(self._node.store.view().get_by_name(POOLS, pool)[1].driver)
-        target = drop_unsupported_keys(CopyTarget(pool, volume, requestor), driver)
+        target = drop_unsupported_keys(
+            CopyTarget(pool, volume, requestor), driver, has_quotas=self._copies.has_quotas(pool)
+        )
         self._node.store.dry_run(lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, pool), target.volume))
         return target, index
 
@@ -180,7 +182,8 @@ class VolumeBackups:
     async def restore(self, plain: Path, target: CopyTarget, index: VolumeIndex) -> None:
         """Create a volume and its snapshots from a decompressed backup that `prepare_import` has accepted."""
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
-        snapshots = validated_snapshots([saved.to_snapshot() for saved in index.config.volume_snapshots], driver)
+        saved = [snapshot.to_snapshot() for snapshot in index.config.volume_snapshots]
+        snapshots = validated_snapshots(saved, driver, has_quotas=self._copies.has_quotas(target.pool))
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
             parts = {archive.volume_member(name): part for name, part in {**snapshots, "": volume}.items()}
@@ -210,5 +213,5 @@ async def _unpack(driver: Driver, volume: HostVolume, plain: Path, member: str, 
             async with aclosing(archive.stream_member(plain, f"{member}.img")) as chunks:
                 await block_volume_files.write(path, chunks, max_size=block_volume_files.size_of(volume.config))
         else:
-            await archive.unpack(plain, member, path)
+            await archive.unpack(plain, member, path, with_top=True)
         await fsutil.sync(path)

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 
@@ -121,6 +122,10 @@ class VolumeCopies:
             )
         return CopySource(holders[self._node.member], snapshot, volume_only)
 
+    def has_quotas(self, pool: str) -> bool:
+        """Return whether a pool on this member can enforce the size of a copy."""
+        return self._pools.driver(pool).capabilities.quotas
+
     def volume_to_refresh(self, target: CopyTarget) -> str | None:
         """Return the ID of the existing volume to refresh, or None if a new volume is to be created."""
         disk = {"pool": target.pool, "source": target.volume.name}
@@ -168,7 +173,8 @@ class VolumeCopies:
         view = self._node.store.view()
         origin = msgspec.structs.replace(volumes_db.locate(view, source.id)[1], config=source.volume(view).config)
         config, driver = origin.config, origin.keys_of(self._pools.driver(target.pool).name)
-        known, requested = keys.known_volume_keys(driver, config), target.volume.config
+        known = keys.known_volume_keys(driver, config, has_quotas=self.has_quotas(target.pool))
+        requested = target.volume.config
         wanted = {key: value for key, value in requested.items() if key in known or config.get(key) != value}
         full_config = without_empty(snapshots_db.with_idmap_keys(known | wanted, config))
         if origin.is_mapped and target.volume.prefix:  # Volumes from earlier versions are ID-mapped without the key.
@@ -259,10 +265,8 @@ class VolumeCopies:
     def _for_target_pool(self, target: CopyTarget, snapshots: Iterable[VolumeSnapshot]) -> dict[str, VolumeSnapshot]:
         """Return the snapshots under new IDs, with only the keys that the target pool supports."""
         driver = target.volume.keys_of(self._pools.driver(target.pool).name)
-        kept = (
-            msgspec.structs.replace(snapshot, config=keys.known_volume_keys(driver, snapshot.config))
-            for snapshot in snapshots
-        )
+        known = partial(keys.known_volume_keys, driver, has_quotas=self.has_quotas(target.pool))
+        kept = (msgspec.structs.replace(snapshot, config=known(snapshot.config)) for snapshot in snapshots)
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
 
 

@@ -20,7 +20,7 @@ from lxdnode.drivers.storage import block_volume_files, fsutil, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import NodeError
-from lxdnode.node.migration.messages import BLOCK, EXTENDED_RSYNC_FEATURES, RSYNC, Header, Snapshot
+from lxdnode.node.migration.messages import BLOCK, RSYNC, Header, Snapshot
 from lxdnode.node.migration.session import (
     MigrationSockets,
     ProgressCallback,
@@ -70,7 +70,7 @@ class VolumeMigrations:
             header = Header(
                 transport,
                 snapshots=tuple(map(_snapshot_message, snapshots.values())),
-                features=EXTENDED_RSYNC_FEATURES | offered_compression(driver.config),
+                features=offered_compression(driver.config) | {"checksum"},
             )
             await send(sockets, header, items, report)
 
@@ -88,10 +88,9 @@ class VolumeMigrations:
         with interruptible():
             header = await sink.receive_header()
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
-        target, snapshots = (
-            drop_unsupported_keys(target, driver),
-            validated_snapshots([*map(_snapshot_record, header.snapshots)], driver),
-        )
+        has_quotas = self._copies.has_quotas(target.pool)
+        target = drop_unsupported_keys(target, driver, has_quotas=has_quotas)
+        snapshots = validated_snapshots([*map(_snapshot_record, header.snapshots)], driver, has_quotas=has_quotas)
         old = self._copies.volume_to_refresh(target)
         if (old or snapshots) and "delete" not in header.features and not target.volume.is_block:
             raise NodeError(
@@ -168,25 +167,25 @@ async def _set_transfer_quota(driver: Driver, volume: HostVolume, size: int) -> 
     await driver.set_quota(volume, size and max(TRANSFER_QUOTA_FACTOR * size, used + size))
 
 
-def drop_unsupported_keys(target: CopyTarget, driver: str) -> CopyTarget:
+def drop_unsupported_keys(target: CopyTarget, driver: str, *, has_quotas: bool = False) -> CopyTarget:
     """Return a migration target without the volume keys that are unsafe or unsupported by `driver`.
 
     LXD drops unsupported keys too, because the client sends all keys of the source.
     """
     volume = target.volume
-    known = _validated_config(driver, volume.config, f"Volume {volume.name}")
+    known = _validated_config(driver, volume.config, f"Volume {volume.name}", has_quotas)
     if left_out := sorted(key for key, value in volume.config.items() if known.get(key) != value):
         logger.warning("dropping unsupported or unsafe volume configuration", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
 
 
-def _validated_config(driver: str, config: Mapping[str, str], owner: str) -> dict[str, str]:
+def _validated_config(driver: str, config: Mapping[str, str], owner: str, has_quotas: bool) -> dict[str, str]:
     """Return the safe configuration keys that a storage driver supports.
 
     Raises:
         NodeError: A key has an invalid value.
     """
-    known = keys.without_unsafe_options(keys.known_volume_keys(driver, config))
+    known = keys.without_unsafe_options(keys.known_volume_keys(driver, config, has_quotas=has_quotas))
     try:
         keys.check_volume(driver, known)
     except InvalidKey as error:
@@ -211,7 +210,9 @@ def _snapshot_record(message: Snapshot) -> VolumeSnapshot:
     )
 
 
-def validated_snapshots(snapshots: Sequence[VolumeSnapshot], driver: str) -> list[VolumeSnapshot]:
+def validated_snapshots(
+    snapshots: Sequence[VolumeSnapshot], driver: str, *, has_quotas: bool = False
+) -> list[VolumeSnapshot]:
     """Return snapshots from another server with only safe, supported keys, and with times that keep their order.
 
     Raises:
@@ -222,7 +223,7 @@ def validated_snapshots(snapshots: Sequence[VolumeSnapshot], driver: str) -> lis
     records, now, created_at = [], time.time(), 0.0
     for snapshot in snapshots:
         snapshots_db.check_name(snapshot.name)
-        config = _validated_config(driver, snapshot.config, f"Snapshot {snapshot.name}")
+        config = _validated_config(driver, snapshot.config, f"Snapshot {snapshot.name}", has_quotas)
         created_at = max(min(snapshot.created_at or now, now), created_at + _MIN_SNAPSHOT_SPACING)
         expires_at = max(snapshot.expires_at, 0)
         records.append(msgspec.structs.replace(snapshot, config=config, created_at=created_at, expires_at=expires_at))
