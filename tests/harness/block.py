@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 
 @contextmanager
 def loop_device(directory: Path) -> Iterator[str]:
@@ -17,6 +19,20 @@ def loop_device(directory: Path) -> Iterator[str]:
         yield device
     finally:
         subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@contextmanager
+def mounted_with_project_quotas(top: Path) -> Iterator[None]:
+    """Mount an ext4 file system with project quotas on a new directory, or skip the test."""
+    top.mkdir()
+    with loop_device(top) as device:
+        subprocess.run(["mkfs.ext4", "-q", "-I", "256", "-O", "project,quota", device], check=True)
+        if subprocess.run(["mount", "-o", "prjquota", device, top]).returncode:
+            pytest.skip("this kernel has no project quotas")
+        try:
+            yield
+        finally:
+            subprocess.run(["umount", "--lazy", top], check=True)
 
 
 @contextmanager
