@@ -22,7 +22,7 @@ from lxdnode.api.member_connections import ConnectionPool
 from lxdnode.api.request import SCOPE_KEY, ApiRequest, body_length, form
 from lxdnode.api.route import ANY, METHODS, ApiBlueprint, Route
 from lxdnode.api.routes.monitoring import METRICS_ADDRESS_PATHS, PROBE_PATHS
-from lxdnode.api.server.adapter import HTTPConnection, WebsocketConnection
+from lxdnode.api.server.adapter import HTTPConnection, MatchOnlyRule, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.services import Services
@@ -94,6 +94,7 @@ class App(QuartTrio):
 
     asgi_http_class = _ForwardingConnection
     asgi_websocket_class = WebsocketConnection
+    url_rule_class = MatchOnlyRule
     session_interface = _NoSessions()  # type: ignore[assignment]  # Quart infers the type of its cookie sessions.
 
     def __init__(self, services: Services, blueprints: Iterable[ApiBlueprint]) -> None:

@@ -25,6 +25,7 @@ from hypercorn.protocol.ws_stream import ASGIWebsocketState, Handshake, WSStream
 from hypercorn.trio.task_group import TaskGroup
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
+from quart.routing import QuartRule
 from quart.utils import encode_headers
 from quart.wrappers import Request
 from quart.wrappers.response import DataBody
@@ -265,3 +266,14 @@ async def _run_websocket(
         await app(scope, receive, send)
     finally:
         group.spawn(discard)
+
+
+class MatchOnlyRule(QuartRule):
+    """A route for which `url_for` does not work. Compiling Werkzeug's URL builders would slow down every start."""
+
+    def _compile_builder(self, append_unknown: bool = True) -> Callable[..., tuple[str, str]]:
+        return _refuse_to_build
+
+
+def _refuse_to_build(rule: MatchOnlyRule, **_values: object) -> tuple[str, str]:
+    raise TypeError(f"Cannot build a URL for {rule.rule}: routes only match requests. Format the URL instead")

@@ -5,6 +5,9 @@ import inspect
 from importlib import import_module
 
 import pytest
+from werkzeug.routing import Map
+
+from lxdnode.api.server.adapter import MatchOnlyRule
 
 REVIEWED = {
     "hypercorn.app_wrappers": "73b5284c21881692",
@@ -23,3 +26,10 @@ REVIEWED = {
 def test_library_source_is_unchanged(module: str) -> None:
     digest = hashlib.sha256(inspect.getsource(import_module(module)).encode()).hexdigest()[:16]
     assert digest == REVIEWED[module], f"{module} has changed: review api/server/adapter.py, then update REVIEWED"
+
+
+def test_routes_match_without_compiled_url_builders() -> None:
+    urls = Map([MatchOnlyRule("/things/<name>", endpoint="thing")]).bind("host")
+    assert urls.match("/things/a") == ("thing", {"name": "a"})
+    with pytest.raises(TypeError, match="routes only match"):
+        urls.build("thing", {"name": "a"})
