@@ -3,8 +3,12 @@
 import re
 from dataclasses import dataclass
 
+from tests.harness.results import ROOT
+
 PRODUCT = ("api", "node", "drivers", "raft", "constraints.txt", ":!*.md", ":!api/web")
 """Git pathspecs of the daemon's code."""
+_PASSING_SUITES = (ROOT / "tests/compat/passing-suites.txt").read_text().split()
+"""The functions of LXD's suite that must pass. tests/bench/results says why each of the others cannot."""
 _HOST = (".venv/bin/pytest", "--timeout=1800")
 _LAB = ("scripts/lab",)
 _UML = ("scripts/uml",)
@@ -59,6 +63,7 @@ PARTS = {
             "scripts/clients incus",
             "scripts/compare",
             "scripts/compare migration",
+            *(f"scripts/suites --debian {function}" for function in _PASSING_SUITES),
         ),
         covers=(*PRODUCT, "tests/clients", "tests/compat"),
     ),
