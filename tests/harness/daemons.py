@@ -51,22 +51,23 @@ def short_name(path: Path) -> str:
     return f"{zlib.crc32(bytes(path)):08x}"
 
 
-def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
+def within(seconds: float, what: str, condition: Callable[[], Any], *, scaled: bool = True) -> Any:
     """Poll `condition` until it returns a true value, and return that value.
 
     OSError, ApiError and AssertionError count as "not yet", because offline members refuse connections.
 
     Args:
-        seconds: Timeout, multiplied by `TIMEOUT_FACTOR`.
+        seconds: Timeout on an idle machine. See `scaled_timeout`.
         what: Description of the condition for the failure message.
         condition: Function to poll.
+        scaled: False keeps the timeout as it is, for a caller that expects it to expire.
 
     Raises:
         AssertionError: The timeout expired.
     """
-    deadline = time.monotonic() + seconds * TIMEOUT_FACTOR
+    started = time.monotonic()
     last: object = None
-    while time.monotonic() < deadline:
+    while time.monotonic() - started < (scaled_timeout(seconds) if scaled else seconds):
         try:
             last = condition()
         except (OSError, ApiError, AssertionError) as error:

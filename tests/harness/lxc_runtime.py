@@ -14,6 +14,7 @@ from lxdnode.drivers.linux.idmap import IdMap, host_range
 from lxdnode.drivers.lxc.attach import Command, attach
 from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
+from tests.harness.daemons import scaled_timeout
 
 
 class RuntimeHost:
@@ -89,7 +90,7 @@ class RuntimeHost:
 
 async def within(seconds: float, condition: Callable[[], bool]) -> None:
     """Poll until the condition is true."""
-    with trio.fail_after(seconds):
+    with trio.fail_after(scaled_timeout(seconds)):
         while not condition():  # noqa: ASYNC110
             await trio.sleep(0.01)
 

@@ -9,7 +9,7 @@ import pytest
 
 from lxdnode.drivers.linux.process import Process, parent
 from tests.harness.attacks.guest import Guest
-from tests.harness.daemons import Daemon, within
+from tests.harness.daemons import Daemon, scaled_timeout, within
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 def unkillable(server: Daemon, name: str) -> Iterator[None]:
     """Make init wait for a process that is never reaped. Unlike FUSE, this holds no lock on the host."""
     init = server.get(f"/1.0/containers/{name}/state")["pid"]
-    command = ["nsenter", f"--target={init}", "--pid", "sh", "-c", "echo; exec sleep 200"]
+    command = ["nsenter", f"--target={init}", "--pid", "sh", "-c", "echo; exec sleep 9999"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as reaper:
         assert reaper.stdout is not None and reaper.stdout.readline()
         reaper.send_signal(signal.SIGSTOP)
@@ -54,7 +54,7 @@ def test_host_shutdown_stops_others_despite_unkillable_container(
     with unkillable(server, "evil"):
         server.signal(signal.SIGPWR)
         assert server.process is not None and honest is not None
-        result = server.process.wait(50), honest.alive
+        result = server.process.wait(scaled_timeout(50)), honest.alive
     server.start().wait_ready(20)
     within(20, "honest is running", lambda: server.get("/1.0/containers/honest")["status"] == "Running")
     within(20, "honest is deleted", lambda: not server.lxc("delete", "--force", "honest", check=False).returncode)

@@ -137,7 +137,7 @@ class Chaos:
             return
         enough = self._answered() + ANSWERS
         with suppress(AssertionError):  # The cluster is slow or still degraded.
-            within(REST, "the clients get responses", lambda: self._answered() > enough)
+            within(REST, "the clients get responses", lambda: self._answered() > enough, scaled=False)
 
     def _answered(self) -> int:
         return sum(len(client.history) for client in self._clients)

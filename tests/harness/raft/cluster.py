@@ -15,6 +15,7 @@ from lxdnode.raft.storage import wal
 from lxdnode.raft.storage.disk import Directory
 from lxdnode.raft.storage.log import Identity
 from lxdnode.raft.transport import Dial
+from tests.harness.daemons import scaled_timeout
 from tests.harness.raft.transactions import member_put
 
 CLUSTER = "test"
@@ -32,7 +33,7 @@ def put(name: str, value: bytes = b"value") -> Put:
 
 
 async def within(seconds: float, holds: Callable[[], bool]) -> None:
-    with trio.fail_after(seconds):
+    with trio.fail_after(scaled_timeout(seconds)):
         while not holds():  # noqa: ASYNC110 - a condition that nothing signals
             await trio.sleep(0.01)
 

@@ -240,7 +240,7 @@ def test_restart_and_election_cause_no_failover(cluster: Cluster, web: Daemon) -
     pid = web.get(f"{URL}/state")["pid"]
     owner.terminate()
     with pytest.raises(AssertionError):
-        within(12, "the container is killed", lambda: not Path(f"/proc/{pid}").exists())
+        within(12, "the container is killed", lambda: not Path(f"/proc/{pid}").exists(), scaled=False)
     within(scaled_timeout(20), "a commit", lambda: failover.set_threshold(web, PATIENT))
     owner.start().wait_ready()
     failover.wait_for_voters(cluster)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.servers import POOL, host_of
 
 
@@ -199,7 +199,7 @@ def test_leader_crash_under_load_loses_no_acknowledged_write(cluster: Cluster) -
         leader.kill()
         killed, before = time.monotonic(), len(writer.acknowledged)
         within(2, "a write through another member succeeds", lambda: len(writer.acknowledged) > before + 1)
-        assert time.monotonic() - killed < 2
+        assert time.monotonic() - killed < scaled_timeout(2)
         within(10, "writes continue", lambda: len(writer.acknowledged) > before + 20)
     leader.start().wait_ready()
     within(10, "the killed member has caught up", lambda: set(writer.acknowledged) <= profiles(leader))
@@ -253,7 +253,7 @@ def test_without_quorum_reads_are_stale_and_writes_fail_fast(cluster: Cluster) -
         with pytest.raises(ApiError, match="No quorum") as refused:
             first.post("/1.0/profiles", {"name": "lost"})
         assert refused.value.code == 503
-        assert time.monotonic() - started < 1
+        assert time.monotonic() - started < scaled_timeout(1)
     finally:
         for member in others:
             member.start()

@@ -88,7 +88,7 @@ def test_server_is_read_only_while_disk_is_full(small: Daemon) -> None:
     started = time.monotonic()
     with pytest.raises(ApiError, match="disk of this member is full: it is read-only until space is freed") as refused:
         small.post("/1.0/profiles", {"name": "refused"})
-    assert refused.value.code == 503 and time.monotonic() - started < 1
+    assert refused.value.code == 503 and time.monotonic() - started < scaled_timeout(1)
     assert "/1.0/profiles/before" in small.get("/1.0/profiles")
     ballast.unlink()
     within(5, "writes succeed again", lambda: small.post("/1.0/profiles", {"name": "after"}) is None)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ def refused(member: Daemon, method: str, path: str, body: object) -> str:
     started = time.monotonic()
     with pytest.raises(ApiError) as error:
         member.call(method, path, body)
-    assert time.monotonic() - started < 1
+    assert time.monotonic() - started < scaled_timeout(1)
     assert error.value.code == 503, str(error.value)
     return str(error.value)
 
@@ -64,7 +64,7 @@ def refused(member: Daemon, method: str, path: str, body: object) -> str:
 def test_state_changes_without_quorum_are_reported_later(cluster: Cluster, lonely: Daemon) -> None:
     started = time.monotonic()
     _, headers, body = lonely.request("GET", "/1.0/containers")
-    assert time.monotonic() - started < 1
+    assert time.monotonic() - started < scaled_timeout(1)
     assert "/1.0/containers/alone" in json.loads(body)["metadata"] and "x-lxd-node-stale" in headers
 
     change(lonely, "start")

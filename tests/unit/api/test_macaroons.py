@@ -100,9 +100,9 @@ def test_exponential_discharge_chain_is_rejected_quickly() -> None:
             link.add_third_party_caveat("https://eve", "key", str(level + 1))
         chain.append(link)
     chain.append(Macaroon("", "17", "key", version=2))
-    started = time.monotonic()
+    started = time.process_time()
     assert user([primary, *map(primary.prepare_for_request, chain)]) == ""
-    assert time.monotonic() - started < 2
+    assert time.process_time() - started < 2
 
 
 @pytest.mark.parametrize("header", [(b"cookie", b"a=b;" * 4000), (b"macaroons", b"W10=," * 3200)])

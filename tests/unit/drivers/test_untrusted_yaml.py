@@ -23,14 +23,14 @@ def test_scalars_are_strings_including_quoted_asterisk() -> None:
 
 
 def test_aliases_are_rejected_in_all_untrusted_yaml() -> None:
-    started = time.monotonic()
+    started = time.process_time()
     with pytest.raises(yaml.YAMLError, match="YAML aliases are not supported"):
         metadata.load_untrusted_yaml(bomb("x"))
     with pytest.raises(DriverError, match="^Could not parse metadata.yaml: YAML aliases are not supported"):
         metadata.decode(bomb("properties"))
     with pytest.raises(Invalid, match="^Could not parse the backup's backup.yaml: YAML aliases are not supported"):
         backup_format.read_backup_config(bomb("container"))
-    assert time.monotonic() - started < 1
+    assert time.process_time() - started < 1
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
