@@ -58,3 +58,4 @@ nav:
   - Developing:
       - architecture.md
       - lab.md
+      - release-check.md

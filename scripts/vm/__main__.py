@@ -28,7 +28,7 @@ ACCELERATOR = os.environ.get("LAB_ACCEL", "tcg")
 BOOT_TIMEOUT = 1200
 KERNEL_ARGUMENTS = (
     "root=LABEL=labroot rw console=ttyS0 quiet loglevel=4 net.ifnames=0 mitigations=off "
-    "nokaslr no5lvl tsc=reliable panic=5 systemd.show_status=0"
+    "nokaslr no5lvl tsc=reliable panic=5 no_timer_check init_on_alloc=0 systemd.show_status=0"
 )
 GUEST = "root@127.0.0.1"
 
