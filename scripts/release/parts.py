@@ -43,7 +43,10 @@ def _without_drivers(*names: str) -> tuple[str, ...]:
 PARTS = {
     "lab": Part("AppArmor, cgroup v2, VLANs and devices", "lab", runner=_LAB),
     "zfs": Part("ZFS pools", "lab", "zfs", _LAB, covers=_without_drivers("lvm", "ceph")),
-    "lvm": Part("LVM pools", "lab", "lvm", _LAB, covers=_without_drivers("zfs", "ceph")),
+    # User-mode Linux is several times faster, but has no managed bridges. Tests that need one are left to the lab.
+    "lvm": Part(
+        "LVM pools", "lab", "^(?!.*(projects/|pool_recovery)).*lvm", _UML, covers=_without_drivers("zfs", "ceph")
+    ),
     "ceph": Part("Ceph pools", "lab", "ceph", _UML, covers=_without_drivers("zfs", "lvm")),
     # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.
     "criu": Part("checkpoints and live migration", "lab", r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)"),
