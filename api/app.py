@@ -94,7 +94,7 @@ class App(QuartTrio):
 
     asgi_http_class = _ForwardingConnection
     asgi_websocket_class = WebsocketConnection
-    url_rule_class = MatchOnlyRule
+    url_rule_class = MatchOnlyRule  # type: ignore[assignment]  # As for the QuartRule that it replaces.
     session_interface = _NoSessions()  # type: ignore[assignment]  # Quart infers the type of its cookie sessions.
 
     def __init__(self, services: Services, blueprints: Iterable[ApiBlueprint]) -> None:
