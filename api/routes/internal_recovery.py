@@ -53,7 +53,7 @@ async def recover(request: ApiRequest) -> Response:
 async def back_up(request: ApiRequest) -> Response:
     """Download an online backup of the cluster database as one checksummed file."""
     await request.view()
-    frames = _recovery(request).back_up()
+    frames = await _recovery(request).back_up()
 
     async def body() -> AsyncIterator[bytes]:
         for frame in frames:
@@ -65,10 +65,10 @@ async def back_up(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", "/internal/cluster/restore", permission=Permission.ADMIN)
 async def restore(request: ApiRequest) -> Response:
-    """Restore the cluster database from a backup, in a new epoch. `?dry_run=1` only lists what would be dropped."""
+    """Restore the cluster database from a backup, in a new epoch. `?dry_run=1` only describes the changes."""
     data = await request.body(BACKUP_LIMIT)
     if request.query.get("dry_run"):
-        return sync(await trio.to_thread.run_sync(_recovery(request).losses, data))
+        return sync(await _recovery(request).plan_restore(data))
     return sync(await _recovery(request).restore(data))
 
 

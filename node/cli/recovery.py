@@ -10,7 +10,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import progress, show_dropped
+from lxdnode.node.cli.output import escape_unprintable, progress, show_dropped
 
 
 @click.command()
@@ -87,8 +87,10 @@ def _open_backup_file(file: Path) -> BinaryIO:
 def restore(directory: str | None, file: Path, yes: bool) -> None:
     """Restore the cluster database from the backup FILE, with this server as the only member of a new epoch.
 
-    Containers created since the backup keep their data; recover them with `lxd-node adopt`. Objects on other members
-    are listed first, then dropped from the database.
+    The server may be a former member or a new one. It keeps its name, addresses and storage pools. Missing pools are
+    created if they were in the state directory; create the others first. Objects whose data is not on this server are
+    listed, then dropped from the database: import their exports afterwards. Containers created since the backup keep
+    their data; recover them with `lxd-node adopt`.
 
     When restoring a backup of the same cluster, only certificates that are also trusted now remain trusted. The trust
     password and login settings are unset if they have changed since the backup.
@@ -98,7 +100,12 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
         data = file.read_bytes()
     except OSError as error:
         raise ApiError(f"{file}: {error.strerror}") from error
-    show_dropped(client.request("POST", "/internal/cluster/restore?dry_run=1", data))
+    plan = client.request("POST", "/internal/cluster/restore?dry_run=1", data)
+    role = f"the only cluster member, {plan['name']} at {plan['address']}" if plan["address"] else "standalone"
+    click.echo(escape_unprintable(f"This server will be {role}"))
+    if plan["new_pools"]:
+        click.echo(escape_unprintable(f"Storage pools to be created empty: {', '.join(plan['new_pools'])}"))
+    show_dropped(plan["dropped"])
     if not yes:
         click.confirm(f"All changes made since {file} was written will be lost. Continue?", abort=True)
     with progress("restoring"):
@@ -106,3 +113,8 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
     click.echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")
     click.echo("Review who is trusted now: lxc config trust list, and core.trust_password in lxc config show")
     click.echo(f"The previous database was saved in {result['kept']}")
+    if result["problems"]:
+        raise ApiError(
+            f"the database was restored, but this server cannot set up: {'; '.join(result['problems'])}. "
+            "Correct the host or the configuration, and the daemon tries again"
+        )

@@ -4,28 +4,29 @@ Both start a new epoch in which this server is the only member. The previous dat
 mistake loses nothing.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
 import msgspec
+import structlog
 import trio
 
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.auth import logins
-from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
-from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
-from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
+from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster.restore import RestoredDatabase
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.images import db as image_db
+from lxdnode.node.instances.backups import signing
 from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS, SERVING, Member
+from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.networks.records import FORWARDS, NETWORKS
 from lxdnode.node.projects.records import qualify
-from lxdnode.node.settings import candid
-from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, PASSWORD, TRUST_CA
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.tables import Tx, View
@@ -34,6 +35,7 @@ from lxdnode.raft.fsm.state import State
 from lxdnode.raft.recovery import Contents, Position
 from lxdnode.raft.storage.framing import CorruptionError
 
+logger = structlog.get_logger(__name__)
 PROBE_DURATION = 4.0
 """Seconds for which the other members are polled. This is longer than a live majority needs to elect a leader."""
 PROBE_INTERVAL = 0.3
@@ -63,6 +65,7 @@ class RecoveryResult:
         commit: Entries above this index may or may not have been acknowledged.
         kept: Path of the previous database.
         asked: Names of the surviving members that were compared.
+        problems: Why pools or networks of a restored database could not be set up on this host.
     """
 
     epoch: int
@@ -70,6 +73,24 @@ class RecoveryResult:
     commit: int
     kept: str
     asked: list[str]
+    problems: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class RestorePlan:
+    """What the restore of a backup would do.
+
+    Attributes:
+        name: This server's member name afterwards.
+        address: Its cluster address, or "" if it will be standalone.
+        new_pools: Names of the pools that are created empty.
+        dropped: Descriptions of the backup's objects that this host does not have.
+    """
+
+    name: str
+    address: str
+    new_pools: list[str]
+    dropped: list[str]
 
 
 class Recovery:
@@ -99,19 +120,13 @@ class Recovery:
             raise Forbidden
         raise NotFound
 
-    def losses(self, backup: bytes | None = None) -> list[str]:
-        """Describe the containers, custom volumes and images that a recovery, or a restore of `backup`, would lose.
+    def losses(self) -> list[str]:
+        """Describe the containers, custom volumes, images and network forwards that a recovery would lose.
 
         These are the ones that only other members have. If the database is older than the host's state, this member's
         containers and volumes are included. This call blocks.
-
-        Raises:
-            Invalid: The backup is damaged.
         """
-        before = Tx(self._node.log.state if backup is None else _read(backup).state)
-        self._become_sole_member(before, is_backup=backup is not None)
-        left = set(_inventory(before))
-        return [description for description, member in _inventory(before.peek) if (description, member) not in left]
+        return _dropped(self._as_sole_member(self._node.log.state))
 
     def member_losses(self, name: str) -> list[str]:
         """Describe the containers and custom volumes that forcibly removing a member would lose.
@@ -121,7 +136,7 @@ class Recovery:
         """
         view = self._node.store.view()
         number = (member_db.joining(view, name) or member_db.get_by_name(view, name)).number
-        return [description for description, member in _inventory(view) if member == number]
+        return [description for description, member in _inventory(view, view) if member == number]
 
     async def recover(self) -> RecoveryResult:
         """Recover from a loss of quorum by making this server the cluster's only member.
@@ -150,7 +165,7 @@ class Recovery:
         survivors = [(others[number], position) for number, position in positions.items() if position is not None]
         self._check_newest_log(survivors)
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
-        session = await self._begin(contents, contents.identity.epoch + 1, self._become_sole_member)
+        session = await self._begin(contents, contents.identity.epoch + 1, self._as_sole_member(contents.state))
         if self._sign_of_life({}) or node.log.position() != contents.position:
             # This member still votes and acknowledges entries in the old epoch until the new database replaces it.
             await self._sessions.discard(session)
@@ -219,42 +234,87 @@ class Recovery:
                     "cluster recover there"
                 )
 
-    def back_up(self) -> Iterator[bytes]:
+    async def back_up(self) -> Iterator[bytes]:
         """Return an online backup of the cluster database, as the chunks of one file."""
+        try:
+            await signing.ensure_key(self._node.store)  # The restored cluster must recognize later exports.
+        except NodeError as error:  # A backup is needed most when the cluster cannot write.
+            logger.warning("the database backup has no key for the signatures of later exports", reason=str(error))
         return self._node.log.back_up()
 
-    async def restore(self, data: bytes) -> RecoveryResult:
-        """Restore a database backup, with this server as the only member.
+    async def plan_restore(self, data: bytes) -> RestorePlan:
+        """Describe what `restore` would do.
 
-        Volumes on the host that are not in the backup are kept, and are listed as orphaned.
+        Raises:
+            Invalid: The backup is damaged, or cannot be restored on this server.
         """
         async with self._node.locks.hold("cluster", "restore"):
-            return await self._restore(data)
+            _contents, restored = await self._adapt(data)
+        own = member_db.members(restored.tx)[0]
+        pools = sorted(pool.name for pool in restored.pools.missing.values())
+        return RestorePlan(own.name, own.address, pools, await trio.to_thread.run_sync(_dropped, restored.tx))
 
-    async def _restore(self, data: bytes) -> RecoveryResult:
-        node = self._node
+    async def restore(self, data: bytes) -> RecoveryResult:
+        """Restore a database backup, with this server as the only member, and wait for its pools and networks.
+
+        Volumes on the host that are not in the backup are kept, and are listed as orphaned.
+
+        Raises:
+            Invalid: The backup is damaged, or cannot be restored on this server.
+            NodeError: A pool cannot be created. Nothing was changed.
+        """
+        async with self._node.locks.hold("cluster", "restore"):
+            before = self._node.store.view()
+            contents, restored = await self._adapt(data)
+            epoch = max(self._node.log.identity.epoch, contents.identity.epoch) + 1
+            async with Rollback() as undo:
+                await restored.pools.create_missing(restored.tx, undo)
+                session = await self._begin(contents, epoch, restored.tx)
+            result = await self._adopt(session, contents, [])
+            if not restored.is_same_cluster:  # Otherwise containers without a record may be using them.
+                await self._remove_dropped_networks(before)
+            problems = await self._await_pools_and_networks()
+            await self._record_container_states()
+            return replace(result, problems=problems)
+
+    async def _adapt(self, data: bytes) -> tuple[Contents, RestoredDatabase]:
         contents = await trio.to_thread.run_sync(_read, data)
-        own = node.log.identity
-        if contents.identity.cluster != own.cluster and any(True for _ in node.store.view().all(CONTAINERS)):
-            raise Invalid(
-                "The backup is of another cluster, and this server has containers: restore it on an empty server"
-            )
-        known = member_db.find_member(View(contents.state), node.member)
-        if known is None or known.phase not in SERVING:
-            raise Invalid(
-                f"The backup has no member with this server's ID ({node.member}): restore it on another server"
-            )
-        contents = replace(contents, identity=msgspec.structs.replace(contents.identity, member=node.member))
-        present = node.store.view() if contents.identity.cluster == own.cluster else View(State())
-        epoch = max(own.epoch, contents.identity.epoch) + 1
-        session = await self._begin(contents, epoch, lambda tx: self._adapt_backup(tx, present))
-        return await self._adopt(session, contents, [])
+        restored = RestoredDatabase(self._node, self._resources, contents)
+        await restored.adapt()
+        identity = msgspec.structs.replace(contents.identity, member=restored.member)
+        return replace(contents, identity=identity), restored
 
-    async def _begin(self, contents: Contents, epoch: int, rule: Callable[[Tx], None]) -> RaftSession:
-        """Create the database of a new epoch next to the current one, with `rule` as its first transaction."""
-        tx = Tx(contents.state)
-        rule(tx)
-        change = tx.transaction("recovery", f"epoch {epoch}", self._node.member)
+    async def _remove_dropped_networks(self, before: View) -> None:
+        for _id, network in before.all(NETWORKS):
+            if network.phase == "created" and self._node.store.view().find(NETWORKS.kind, network.name) is None:
+                with log_recovery_errors(network=network.name):
+                    await self._resources.networks.remove_from_host(network)
+
+    async def _await_pools_and_networks(self) -> list[str]:
+        """Wait until this host has tried to set up every pool and network, and describe the failures."""
+        view = self._node.store.view()
+        problems = []
+        for manager, kind in ((self._resources.storage, POOLS.kind), (self._resources.networks, NETWORKS.kind)):
+            for name in manager.definitions(view):
+                try:
+                    await manager.await_changed(view.find(kind, name) or "")
+                except NodeError as error:
+                    problems.append(f"{manager.entity} {name}: {error}")
+        return problems
+
+    async def _record_container_states(self) -> None:
+        """Replace the states that the containers had at the time of a backup with their actual ones."""
+        runner = self._resources.containers.runner
+        await runner.discovered.wait()
+        for id, _container in self._node.store.view().all(CONTAINERS):
+            async with self._node.locks.hold(id, "take up"):
+                with log_recovery_errors(container=id):
+                    await runner.reattach(id)
+        await runner.reattacher.report_stopped()
+
+    async def _begin(self, contents: Contents, epoch: int, tx: Tx) -> RaftSession:
+        """Create the database of a new epoch next to the current one, with `tx` as its first transaction."""
+        change = tx.transaction("recovery", f"epoch {epoch}", contents.identity.member)
         return await self._sessions.start_from(lambda target: recovery.start_new_epoch(target, contents, epoch, change))
 
     async def _adopt(self, session: RaftSession, contents: Contents, requested: list[str]) -> RecoveryResult:
@@ -264,65 +324,20 @@ class Recovery:
         if node.watermark.is_ahead:
             self._sessions.mark_stale()
         await self._sessions.adopt(session)
-        node.switch_raft_node(session.log, node.member)
+        node.switch_raft_node(session.log, session.log.identity.member)
         self._sessions.start_tasks()
         kept = self._sessions.keep_previous(epoch)  # Do this last: the member works even if it fails.
         return RecoveryResult(epoch, contents.position.index, contents.commit, str(kept), requested)
 
-    def _become_sole_member(self, tx: Tx, *, is_backup: bool = False) -> None:
-        """Make this server the only member. A restored backup keeps this member's records, however old they are."""
+    def _as_sole_member(self, state: State) -> Tx:
+        """Return a transaction that makes this server the only member of its own database."""
+        tx = Tx(state)
         own = member_db.find_member(tx, self._node.member)
         assert own is not None, "a database contains its own member"
-        self._resources.remove_other_members(tx, own.number, is_stale=self._node.watermark.is_ahead and not is_backup)
+        self._resources.remove_other_members(tx, own.number, is_stale=self._node.watermark.is_ahead)
         tx.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
         logins.revoke_all(tx)  # This database may lack their revocation.
-
-    def _adapt_backup(self, tx: Tx, present: View) -> None:
-        """Adapt the records of a backup to this server's current state.
-
-        The server may have lost its keys with its database, and a backup contains the cluster key only if that was ever
-        replaced. The other members in the `present` database are recorded as removed. Otherwise those that the backup
-        does not know would never learn of the new epoch, and a majority of them would continue separately.
-        """
-        node = self._node
-        self._become_sole_member(tx, is_backup=True)
-        for id, other in present.all(MEMBERS):
-            if other.number != node.member:
-                tx.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))
-        drop_in_progress(tx, node.member)
-        member_db.activate_key(tx, node.member, node.client_keypair)
-        if member_db.is_clustered(tx) and (member_db.cluster_keypair(tx) is None or member_db.is_clustered(present)):
-            member_db.set_cluster_keypair(
-                tx, node.server_keypair
-            )  # A server that has since been removed still has the old key.
-        for table in TOKEN_TABLES:  # The tokens may have been used or revoked since the backup.
-            for id, _token in list(tx.all(table)):
-                tx.delete(table, id)
-        if member_db.find_member(present, node.member):
-            _keep_common_trust(tx, present)
-
-
-def _keep_common_trust(tx: Tx, present: View) -> None:
-    """Keep only the client credentials that are valid in both the backup and the current database.
-
-    Clients that were revoked since the backup stay revoked, and those added or restricted since lose access.
-    """
-    for table in CERTIFICATE_TABLES.values():
-        for fingerprint, saved in list(tx.all(table)):
-            current = present.get(table, fingerprint)
-            if current is None or (current.restricted and not saved.restricted):
-                tx.delete(table, fingerprint)
-            elif current.restricted:
-                projects = [id for id in saved.projects if id in current.projects]
-                tx.put(table, fingerprint, msgspec.structs.replace(saved, projects=projects))
-    for key in (METRICS_AUTHENTICATION, TRUST_CA):
-        if present.get(SETTINGS, key, CLUSTER_EXTRA) is None:
-            tx.delete(SETTINGS, key, CLUSTER_EXTRA)
-    for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS):
-        if any(tx.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
-            for key in keys:
-                tx.delete(SETTINGS, key, CLUSTER)
-    candid.revoke_all(tx)
+        return tx
 
 
 def _read(backup: bytes) -> Contents:
@@ -333,14 +348,31 @@ def _read(backup: bytes) -> Contents:
         raise Invalid(str(error)) from error
 
 
-def _inventory(view: View) -> Iterator[tuple[str, int | None]]:
-    """Yield (description, member ID) for each object with data outside the database. The ID is None for images."""
+def _dropped(tx: Tx) -> list[str]:
+    """Describe the objects of `_inventory` that a transaction deletes, and the network forwards."""
+    before = View(tx.state)
+    left = set(_inventory(tx, before))
+    dropped = [item[0] for item in _inventory(before, before) if item not in left]
+    for id, network in before.all(NETWORKS):
+        for key, forward in before.all(FORWARDS, id):
+            if tx.get(FORWARDS, key, id) is None:
+                member = member_db.name_of(before, forward.member)
+                dropped.append(f"network forward {network.name}/{forward.listen_address} of {member}")
+    return dropped
+
+
+def _inventory(view: View, names: View) -> Iterator[tuple[str, int | None]]:
+    """Yield (description, member ID) for each object with data outside the database. The ID is None for images.
+
+    Args:
+        names: The database from which to take the members' names.
+    """
     for _, container in view.all(CONTAINERS):
-        yield f"container {container.qualified_name} of {member_db.name_of(view, container.member)}", container.member
+        yield f"container {container.qualified_name} of {member_db.name_of(names, container.member)}", container.member
     for pool_id, pool in view.all(POOLS):
         for _, volume in view.all(VOLUMES, pool_id):
             if volume.kind == "custom":
                 name = qualify(volume.project, volume.name)
-                yield f"volume {pool.name}/{name} of {member_db.name_of(view, volume.member)}", volume.member
+                yield f"volume {pool.name}/{name} of {member_db.name_of(names, volume.member)}", volume.member
     for fingerprint in image_db.all_fingerprints(view):
         yield f"image {fingerprint[:12]}", None

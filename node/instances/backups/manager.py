@@ -111,7 +111,8 @@ class Backups:
         texts = {archive.INDEX: index, archive.BACKUP_YAML: description}
         names = [snapshot.name for snapshot in snapshots]
         async with self._storage.snapshots.mounted(instance.container.pool, instance.qualified_name, names) as paths:
-            await archive.pack(self.path(id), volume, paths, texts, compressor, await self._signing_key())
+            key = await signing.ensure_key(self._node.store)
+            await archive.pack(self.path(id), volume, paths, texts, compressor, key)
 
     async def _pack_optimized(
         self, container: str, id: str, stage: Path, container_only: bool, compressor: str
@@ -133,13 +134,8 @@ class Backups:
         if self._storage.driver(pool).capabilities.subvolumes:
             texts[archive.HEADER] = backup_format.write_header(saved)
         targets = [archive.stream_path(snapshot.snapshot, snapshot.path) for snapshot in saved]
-        await archive.pack_streams(self.path(id), stage, targets, texts, compressor, await self._signing_key())
-
-    async def _signing_key(self) -> bytes:
-        store, member = self._node.store, f"member:{self._node.member}"
-        if key := signing.get_key(store.view()):
-            return key
-        return await store.transact(signing.ensure_key, requestor=member, request="create backup signing key")
+        key = await signing.ensure_key(self._node.store)
+        await archive.pack_streams(self.path(id), stage, targets, texts, compressor, key)
 
     def _snapshots(self, instance: Expanded, container_only: bool) -> list[Snapshot]:
         view = self._node.store.view()

@@ -7,6 +7,7 @@ import secrets
 
 from lxdnode.node.settings.keys import BACKUP_SIGNING_KEY
 from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS, Setting
+from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -16,8 +17,18 @@ def get_key(view: View) -> bytes | None:
     return bytes.fromhex(setting.value) if setting else None
 
 
-def ensure_key(tx: Tx) -> bytes:
-    """Return the backup signing key, creating it in this transaction if necessary."""
+async def ensure_key(store: Store) -> bytes:
+    """Return the backup signing key, creating it if necessary.
+
+    Raises:
+        Unavailable: There is no key yet, and no quorum.
+    """
+    if key := get_key(store.view()):
+        return key
+    return await store.transact(_create_key, requestor=f"member:{store.member}", request="create backup signing key")
+
+
+def _create_key(tx: Tx) -> bytes:
     key = get_key(tx)
     if key is None:
         key = secrets.token_bytes(32)

@@ -1,0 +1,217 @@
+"""Fit the records of a database backup to the server on which it is restored (node/DESIGN.md, "Restoring a backup")."""
+
+import socket
+from contextlib import suppress
+
+import msgspec
+import trio
+
+from lxdnode.node.auth import logins
+from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
+from lxdnode.node.certificates.records import TOKEN_TABLES
+from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
+from lxdnode.node.cluster.restore_pools import RestoredPools
+from lxdnode.node.cluster_resources.db import required_for_join
+from lxdnode.node.cluster_resources.records import MemberState
+from lxdnode.node.errors import Invalid
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.files import files_of
+from lxdnode.node.instances.failover import db as failover_db
+from lxdnode.node.instances.failover.records import REPLICAS
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.records import (
+    CLUSTER_GROUPS,
+    DEFAULT_GROUP,
+    KIND,
+    MEMBER_SETTINGS,
+    MEMBERS,
+    MemberSettings,
+    is_witness,
+)
+from lxdnode.node.networks.records import NETWORKS, NOUN
+from lxdnode.node.settings import candid
+from lxdnode.node.settings.db import advertised_address
+from lxdnode.node.settings.keys import (
+    ADDRESS_KEYS,
+    BACKUP_SIGNING_KEY,
+    DAEMON_STORAGE,
+    METRICS_AUTHENTICATION,
+    ORIGIN,
+    PASSWORD,
+    TRUST_CA,
+)
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, member_group
+from lxdnode.node.settings.settings import effective
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.recovery import Contents
+
+
+class RestoredDatabase:
+    """The first transaction of a restored database, which `adapt` builds.
+
+    Attributes:
+        tx: The transaction, on top of the backup.
+        member: This server's ID in the restored database.
+        is_new_member: The backup does not know this server.
+        is_same_cluster: The server's current database is a state of the backup's cluster.
+    """
+
+    def __init__(self, node: Node, resources: ResourceManagers, contents: Contents) -> None:
+        self._node = node
+        self._resources = resources
+        self._backup = View(contents.state)
+        self._present = node.store.view()
+        self.tx = Tx(contents.state)
+        self.is_same_cluster = contents.identity.cluster == node.log.identity.cluster
+        self.member = self._identify()
+        self.is_new_member = all(member.number != self.member for member in member_db.members(self._backup))
+        self.pools = RestoredPools(node, self._backup, self.member, self.is_same_cluster)
+
+    def _identify(self) -> int:
+        """Return this server's member ID. An ID from another database means nothing, so the server's key decides."""
+        if self.is_same_cluster:
+            return self._node.member
+        for member in member_db.members(self._backup):
+            if self._node.client_keypair.fingerprint in (member.fingerprint, member.next_fingerprint):
+                return member.number
+        return 1 + max(member.number for _id, member in self._backup.all(MEMBERS))
+
+    async def adapt(self) -> None:
+        """Make this server the only member in `tx`, and leave only the objects whose data this host has.
+
+        Raises:
+            Invalid: The backup cannot be restored on this server. The message says what to do.
+        """
+        if not self.is_same_cluster and self._present.raw_records(CONTAINERS.name, ""):
+            raise Invalid(
+                "The backup is of another cluster, and this server has containers: restore it on an empty server"
+            )
+        await trio.to_thread.run_sync(self._adapt_records)
+        await self.pools.adapt(self.tx)
+
+    def _adapt_records(self) -> None:
+        self._resources.remove_other_members(self.tx, self.member, is_stale=False)
+        self._keep_member_settings()
+        self._put_member()
+        drop_in_progress(self.tx, self.member)
+        self._adapt_credentials()
+        self._adapt_networks()
+        self._drop_absent_images()
+        # The saved lease is over, the saved replicas have been replaced, and a saved divergence would rename volumes
+        # that may be in use again.
+        failover_db.remove_member(self.tx, self.member)
+        if self.is_same_cluster:
+            self._keep_newer_records()
+
+    def _keep_member_settings(self) -> None:
+        """Keep the settings that describe this host. Its addresses replace all saved ones, unless it has none."""
+        group = member_group(self.member)
+        if self._node.settings.addresses():
+            for key in ADDRESS_KEYS:
+                self.tx.delete(SETTINGS, key, group)
+        for key, setting in self._present.all(SETTINGS, member_group(self._node.member)):
+            if key in ADDRESS_KEYS or (self.is_new_member and key not in DAEMON_STORAGE):
+                self.tx.put(SETTINGS, key, setting, group)
+
+    def _put_member(self) -> None:
+        """Write this server's member record. Without an address that others could reach, it becomes standalone."""
+        tx = self.tx
+        id = str(self.member)
+        current = member_db.find_member(self._present, self._node.member)
+        assert current is not None, "a database contains its own member"
+        saved = tx.get(MEMBERS, id)
+        if saved and tx.find(KIND, saved.name) == id:
+            tx.release_name(KIND, saved.name)
+        name = saved.name if saved else socket.gethostname()
+        if member_db.is_clustered(self._present):
+            name = current.name
+        address = ""
+        with suppress(Invalid):
+            address = advertised_address(effective(tx, self.member))
+        own = msgspec.structs.replace(
+            saved or current, number=self.member, name=name, address=address, phase="member", voter=True
+        )
+        tx.put(MEMBERS, id, own)
+        tx.register_name(KIND, name, id)
+        if not (address and member_db.is_clustered(tx)):
+            member_db.make_standalone(tx, self.member)
+        if self.is_new_member and (groups := tx.raw_records(CLUSTER_GROUPS.name, "")):
+            # A project that is restricted to some groups must be able to import its containers.
+            tx.put(MEMBER_SETTINGS, id, MemberSettings(groups=tuple(sorted({DEFAULT_GROUP, *groups}))))
+
+    def _adapt_credentials(self) -> None:
+        """Record this server's keys, and delete the logins and tokens, which may have been used or revoked since."""
+        tx = self.tx
+        member_db.activate_key(tx, self.member, self._node.client_keypair)
+        # A backup has the cluster key only if that was ever replaced. A server removed since then still has that key.
+        has_newer_key = self.is_same_cluster and member_db.is_clustered(self._present)
+        if member_db.is_clustered(tx) and (has_newer_key or member_db.cluster_keypair(tx) is None):
+            member_db.set_cluster_keypair(tx, self._node.server_keypair)
+        logins.revoke_all(tx)
+        for table in TOKEN_TABLES:
+            for id, _token in list(tx.all(table)):
+                tx.delete(table, id)
+
+    def _adapt_networks(self) -> None:
+        """Have every network set up again, with this host's interfaces if it has a network of that name and type."""
+        if is_witness(self.tx, self.member):
+            return
+        present = required_for_join(NOUN, self._present)
+        for name, saved in required_for_join(NOUN, self._backup).items():
+            id, network = self.tx.get_by_name(NETWORKS, name)
+            if name in present and present[name].type == saved.type:
+                part = present[name].member_state(self._node.member)
+            else:
+                # Another host's `bridge.external_interfaces` are not tried, because they could disconnect this one.
+                parents = sorted(part.config["parent"] for part in saved.parts.values() if "parent" in part.config)
+                part = saved.parts.get(str(self.member), MemberState(config={"parent": parents[0]} if parents else {}))
+            parts = {str(self.member): msgspec.structs.replace(part, seen=0)}
+            self.tx.put(NETWORKS, id, msgspec.structs.replace(network, parts=parts))
+
+    def _drop_absent_images(self) -> None:
+        directory = self._resources.images.directory
+        if directory.is_symlink() and not directory.exists():  # The images' volume is not mounted yet.
+            return
+        for fingerprint in image_db.all_fingerprints(self.tx):
+            if files_of(directory, fingerprint) is None:
+                image_db.drop_removed_member(self.tx, fingerprint, self.member)
+
+    def _keep_newer_records(self) -> None:
+        """Take from the current database what must not go back in time."""
+        tx = self.tx
+        # Members that the backup does not know would never learn of the new epoch, and could continue separately.
+        for id, other in self._present.all(MEMBERS):
+            if other.number != self.member:
+                tx.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))
+        # A replica may be all that is left of a container. It becomes orphaned volumes.
+        for id in self._present.state.groups(REPLICAS.name):
+            if replica := self._present.get(REPLICAS, str(self.member), id):
+                tx.put(REPLICAS, str(self.member), replica, id)
+        if key := self._present.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP):
+            tx.put(SETTINGS, BACKUP_SIGNING_KEY, key, SECRET_GROUP)
+        _keep_common_trust(tx, self._present)
+
+
+def _keep_common_trust(tx: Tx, present: View) -> None:
+    """Keep only the client credentials that are valid in both the backup and the current database.
+
+    Clients that were revoked since the backup stay revoked, and those added or restricted since lose access.
+    """
+    for table in CERTIFICATE_TABLES.values():
+        for fingerprint, saved in list(tx.all(table)):
+            current = present.get(table, fingerprint)
+            if current is None or (current.restricted and not saved.restricted):
+                tx.delete(table, fingerprint)
+            elif current.restricted:
+                projects = [id for id in saved.projects if id in current.projects]
+                tx.put(table, fingerprint, msgspec.structs.replace(saved, projects=projects))
+    for key in (METRICS_AUTHENTICATION, TRUST_CA):
+        if present.get(SETTINGS, key, CLUSTER_EXTRA) is None:
+            tx.delete(SETTINGS, key, CLUSTER_EXTRA)
+    for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS):
+        if any(tx.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
+            for key in keys:
+                tx.delete(SETTINGS, key, CLUSTER)
+    candid.revoke_all(tx)
