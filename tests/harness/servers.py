@@ -1,7 +1,6 @@
 """Standard servers and clusters for tests, with their pool, bridge, profile and image."""
 
 import os
-import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,11 +31,11 @@ PROFILE: dict[str, Any] = {
 ROOT_ALONE = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
 
 
-def cluster_with_program(program: str, directory: Path, letter: str) -> Generator[Cluster, None, None]:
+def cluster_with_program(program: list[str], directory: Path, letter: str) -> Generator[Cluster, None, None]:
     """Yield a three-member cluster with a pool and no network, running `program` as the daemon."""
     created = Cluster(directory / letter, 3, PREFIX + letter)
     for member in created.members:
-        member.program = [sys.executable, "-c", program]
+        member.program = program
     try:
         profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
         yield created.start().form(storage_pools=[POOL], profiles=[profile])

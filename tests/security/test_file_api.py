@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError
+from tests.harness.programs import faults, patched_daemon
 
 pytestmark = pytest.mark.slow
 
@@ -166,15 +167,6 @@ def test_push_closes_file_on_enospc(guest: Guest) -> None:
     assert guest.run("umount /mnt") == (0, "")
 
 
-_IMPATIENT = """\
-import runpy, sys
-from lxdnode.drivers.linux import blocking_io
-blocking_io._TIMEOUT = 1.0
-del sys.argv[0]
-runpy.run_path(sys.argv[0], run_name="__main__")
-"""
-
-
 @contextmanager
 def watched(file: Path, event: int) -> Iterator[int]:
     """Yield a fanotify descriptor. Operations that need its permission block until the context exits."""
@@ -189,7 +181,7 @@ def test_file_opened_after_timeout_is_closed(guest: Guest, monkeypatch: pytest.M
     server, file = guest.server, guest.rootfs / "slow"
     file.write_bytes(bytes(2 << 20))
     server.terminate()
-    monkeypatch.setattr(server, "program", [sys.executable, "-c", _IMPATIENT, *server.program])
+    monkeypatch.setattr(server, "program", patched_daemon(faults.limit_blocking_io, 1.0))
     server.start().wait_ready()
     try:
         for method in ("GET", "POST"):

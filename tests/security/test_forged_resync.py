@@ -8,6 +8,7 @@ import pytest
 
 from tests.harness.daemons import Cluster, within
 from tests.harness.membership import cluster as cluster
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
@@ -28,54 +29,25 @@ while True:
         if b"/refetch" in said:
             stream.sendall(b"HTTP/1.1 200 X\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (len(body), body))
 """
-_BUSY = """
-import trio
-from lxdnode.node import cli
-from lxdnode.node.cluster.membership import Membership
-refetch = Membership.begin_resync
-async def slowly(*arguments):
-    await trio.sleep(1)
-    return await refetch(*arguments)
-Membership.begin_resync = slowly
-cli.main()
-"""
-_FAR = """
-import trio
-from lxdnode.node import cli
-from lxdnode.raft.errors import Stale
-from lxdnode.raft.node import BARRIER_TIMEOUT
-from lxdnode.raft.node import RaftNode
-barrier, commit = RaftNode.barrier, RaftNode.commit
-async def confirm_slowly(log, timeout=BARRIER_TIMEOUT):
-    with trio.move_on_after(timeout):
-        await trio.sleep(0.6)
-        return await barrier(log, timeout)
-    raise Stale(log.state.index)
-async def commit_slowly(*arguments):
-    await trio.sleep(0.6)
-    return await commit(*arguments)
-RaftNode.barrier, RaftNode.commit = confirm_slowly, commit_slowly
-cli.main()
-"""
 
 
 def test_huge_forged_response_does_not_crowd_out_honest_members(cluster: Cluster) -> None:
     """Decoding the response would take longer than the timeout for the other members' responses."""
-    _assert_forged_database_rejected(cluster, _BUSY, ballast=3 << 20)
+    _assert_forged_database_rejected(cluster, patched_daemon(clustering.answer_resync_late), ballast=3 << 20)
 
 
 def test_forged_database_is_rejected_when_quorum_is_slow(cluster: Cluster) -> None:
     """The honest member can commit changes but cannot confirm a read in time."""
-    _assert_forged_database_rejected(cluster, _FAR, ballast=0)
+    _assert_forged_database_rejected(cluster, patched_daemon(clustering.reach_leader_slowly), ballast=0)
 
 
-def _assert_forged_database_rejected(cluster: Cluster, honest_program: str, *, ballast: int) -> None:
+def _assert_forged_database_rejected(cluster: Cluster, honest_program: list[str], *, ballast: int) -> None:
     gone, honest, away = cluster.members
     away.terminate()
     honest.delete(f"/1.0/cluster/members/{gone.name}?force=1")
     gone.terminate()
     honest.terminate()
-    honest.program = [sys.executable, "-c", honest_program]
+    honest.program = honest_program
     honest.start().wait_ready()
     shutil.rmtree(away.directory / "raft")
     argv = [*host_of(gone).enter, sys.executable, "-c", _LIE, str(gone.directory), str(ballast)]

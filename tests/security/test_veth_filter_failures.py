@@ -1,6 +1,5 @@
 """No container process runs if the ingress filter cannot be installed on the container's veth."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,33 +8,19 @@ import pytest
 from tests.harness.attacks.guest import Guest
 from tests.harness.container_leaks import create, is_clean
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
 pytestmark = pytest.mark.slow
 
 _NIC = {"type": "nic", "name": "eth1", "nictype": "bridged", "parent": "lxdbr0", "host_name": "vethkilled"}
-_PROGRAM = """\
-import os, runpy, socket
-from lxdnode.drivers.linux import netlink
-real = netlink.set_ingress_filter
-def faulty(index, steps):
-    fault = os.environ["LXD_DIR"] + ".fault"
-    if socket.if_indextoname(index) == "vethkilled" and os.path.exists(fault):
-        what = open(fault).read()
-        os.unlink(fault)
-        steps = steps[:1] if what == "refuse" else os._exit(9)
-    real(index, steps)
-netlink.set_ingress_filter = faulty
-runpy.run_path({!r}, run_name="__main__")
-"""
-"""A daemon that, once, either crashes at the filter of `_NIC` or submits a filter that the kernel rejects."""
 _ERROR_PATTERN = "Failed to add a tc filter to vethkilled .* cls_bpf"
 
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
     created = Cluster(directory / "g", 1, PREFIX + "g", "10.96.0")
-    created[1].program = [sys.executable, "-c", _PROGRAM.format(*created[1].program)]
+    created[1].program = patched_daemon(faults.break_ingress_filter, "vethkilled")
     try:
         created.start()
         created[1].post("/1.0/storage-pools", POOL)

@@ -1,4 +1,4 @@
-"""Make a cluster lose quorum at a chosen step of an operation."""
+"""Make a cluster lose quorum at a chosen step of an operation. Its daemons need `faults.hold_transactions`."""
 
 import signal
 import time
@@ -13,35 +13,6 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.images import CONTAINERS
 
-QUORUM_LAUNCHER = """
-import os, pathlib, time, trio
-from lxdnode.drivers.errors import DriverError
-from lxdnode.node import cli
-from lxdnode.node.instances.records import expand
-from lxdnode.node.instances.running import preflight
-from lxdnode.node.storage.shared_pools import SharedPools
-from lxdnode.node.store.store import Store
-def flag(name):
-    return pathlib.Path(os.environ["LXD_DIR"] + "." + name)
-sync, transact = os.fdatasync, Store.transact
-def slow(descriptor):
-    while flag("slow").exists():
-        time.sleep(0.05)
-    sync(descriptor)
-async def held(self, rule, *, request, **more):
-    if flag("hold").exists() and request.startswith((due := flag("hold").read_text().split("\\n"))[0]):
-        flag("hold").write_text("\\n".join(due[1:] or ["held"]))
-        while not due[1:] and flag("hold").exists():
-            await trio.sleep(0.05)
-    return await transact(self, rule, request=request, **more)
-async def refuse(node, runner, id):
-    if "user.refused" in expand(node.store.view(), id).config:
-        raise DriverError("the host refuses")
-async def remove(self, pool):
-    print("what it stood on is removed:", pool.name, flush=True)
-os.fdatasync, Store.transact, preflight.check_next_start, SharedPools.remove = slow, held, refuse, remove
-cli.main()
-"""
 UNKNOWN = 5.5
 """Seconds after which a commit has timed out."""
 

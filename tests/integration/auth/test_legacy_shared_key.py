@@ -3,7 +3,7 @@
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -11,7 +11,7 @@ import pytest
 
 from lxdnode.node.tls import keypair
 from tests.harness.daemons import Cluster, Daemon, short_name, within
-from tests.harness.legacy_shared_key import OLDER
+from tests.harness.programs import clustering, patched_daemon, python_call, shared_key_clients
 from tests.harness.servers import POOL, PREFIX, host_of
 
 pytestmark = pytest.mark.slow
@@ -24,48 +24,6 @@ connection = http.client.HTTPSConnection(sys.argv[1], context=context)
 connection.request("GET", "/1.0")
 print(json.load(connection.getresponse())["metadata"]["auth"])
 """
-_CONNECT = """
-import json, msgspec, select, socket, ssl, sys
-context = ssl._create_unverified_context()
-context.load_cert_chain(sys.argv[2] + "/cluster.crt", sys.argv[2] + "/cluster.key")
-def connect(protocol="http/1.1"):
-    context.set_alpn_protocols([protocol])
-    return context.wrap_socket(socket.create_connection(sys.argv[1].split(":"), 5))
-def wait(meanwhile=lambda: None):
-    print("connected", flush=True)
-    while not select.select([sys.stdin], [], [], 0.3)[0]:
-        meanwhile()
-"""
-_HELD_BODY = """
-link, body = connect(), json.dumps({"name": "marker"}).encode()
-link.sendall(b"POST /1.0/profiles HTTP/1.1\\r\\nHost: x\\r\\nContent-Length: %d\\r\\n\\r\\n" % len(body))
-wait()
-link.sendall(body)
-print(link.recv(4096).split()[1].decode())
-"""
-_TOKEN = """
-from lxdnode.api.auth import REQUESTOR_HEADER
-link, body = connect(), json.dumps({"source": {"mode": "push", "fingerprint": "a" * 64}})
-lines = ["POST /1.0/images HTTP/1.1", "Host: x", REQUESTOR_HEADER + ": unix:0"]
-lines += [f"Content-Length: {len(body)}", "", body]
-link.sendall("\\r\\n".join(lines).encode())
-assert b" 202 " in link.recv(4096)
-wait()
-"""
-_RAFT = """
-from contextlib import suppress
-from lxdnode.raft.transport import encode
-link = connect("lxd-node-raft/1")
-def send(message):
-    with suppress(OSError):
-        link.sendall(encode(message))
-if hello := link.recv(4096):
-    send(msgspec.msgpack.decode(hello[4:]))
-wait(lambda: send({"type": "stale", "term": 0}))
-send({"type": "stale", "term": 1000})
-with suppress(OSError):
-    link.recv(4096)
-"""
 
 
 @pytest.fixture
@@ -73,7 +31,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A just-upgraded first member, which cannot replace its key because the second is offline."""
     created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "k")
     first, program = created[1], created[1].program
-    first.program = [sys.executable, "-c", OLDER]
+    first.program = patched_daemon(clustering.share_one_key)
     try:
         created.start().form(storage_pools=[POOL])
         created[2].terminate()
@@ -110,12 +68,12 @@ def test_member_key_is_replaced_even_after_cluster_key_changed(two: Cluster) -> 
 
 
 @contextmanager
-def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
-    """Connect with the shared key, remove the second member, and resume `script` after the block.
+def _across_the_removal(two: Cluster, client: Callable[[str, str], None]) -> Iterator[list[str]]:
+    """Connect with the shared key, remove the second member, and resume `client` after the block.
 
-    The yielded list then receives the script's output.
+    The yielded list then receives the client's output.
     """
-    argv = [*host_of(two[2]).enter, sys.executable, "-c", _CONNECT + script, two[1].address, str(two[2].directory)]
+    argv = [*host_of(two[2]).enter, *python_call(client, two[1].address, str(two[2].directory))]
     output: list[str] = []
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
         assert second.stdout and second.stdout.readline() == "connected\n"
@@ -126,19 +84,19 @@ def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
 
 
 def test_request_started_with_revoked_key_is_rejected(two: Cluster) -> None:
-    with _across_the_removal(two, _HELD_BODY) as output:
+    with _across_the_removal(two, shared_key_clients.send_body_late) as output:
         pass
     assert output == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
 
 
 def test_token_is_revoked_with_key_whatever_requestor_it_names(two: Cluster) -> None:
-    with _across_the_removal(two, _TOKEN):
+    with _across_the_removal(two, shared_key_clients.request_token):
         within(5, "the token is revoked", lambda: not two[1].get("/1.0/operations").get("running"))
 
 
 def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
     """No connection from the real member would ever replace such a connection."""
-    with _across_the_removal(two, _RAFT):
+    with _across_the_removal(two, shared_key_clients.raise_term):
         pass
     time.sleep(1)
     assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000

@@ -1,7 +1,6 @@
 """Member keys must be unique, and an interrupted key replacement must not lock anyone out."""
 
 import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,16 +12,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
 from tests.harness.daemons import Cluster, within
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
-
-_OLDER = """
-from lxdnode.node import cli
-from lxdnode.node.members import db as member_db
-member_db.check_own_key = lambda *_arguments: None
-cli.main()
-"""
 
 
 def _certified_again(pair: KeyPair, name: x509.Name | None = None) -> KeyPair:
@@ -67,7 +60,7 @@ def test_member_cannot_switch_to_key_of_another_member(directory: Path) -> None:
 
 def test_member_that_joined_with_cluster_key_replaces_it(directory: Path) -> None:
     two = Cluster(directory / "older", 2, PREFIX + "j")
-    two[1].program = [sys.executable, "-c", _OLDER]
+    two[1].program = patched_daemon(clustering.accept_any_key)
     try:
         two.start()[1].bootstrap(storage_pools=[POOL])
         known = keypair.load(two[1].directory, "cluster")
@@ -97,27 +90,12 @@ def test_forced_removal_warns_about_custom_certificate(directory: Path) -> None:
         two.stop()
 
 
-_NO_LAST_STEP = """
-from lxdnode.node import cli
-from lxdnode.node.cluster import join
-from lxdnode.node.errors import Unavailable
-from lxdnode.node.members import db as member_db
-take_key = member_db.activate_key
-def without_quorum(draft, number, own):
-    if len(member_db.members(draft)) > 1 and own.fingerprint == member_db.find_member(draft, number).next_fingerprint:
-        raise Unavailable("No quorum")
-    take_key(draft, number, own)
-member_db.activate_key, join.CATCH_UP_TIMEOUT = without_quorum, 10
-cli.main()
-"""
-
-
 @pytest.fixture
 def half_changed(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Two members and a standalone server. The leader uses a key that is recorded only as pending."""
     created, pair = Cluster(directory / request.node.name[-8:], 3, PREFIX + "j"), keypair.generate()
     for member in created.members:
-        member.program = [sys.executable, "-c", _NO_LAST_STEP]
+        member.program = patched_daemon(clustering.fail_key_activation)
     try:
         created.start()[1].bootstrap(storage_pools=[POOL])
         created.join(created[2])
@@ -142,28 +120,9 @@ def test_resync_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> N
     assert lost.get("/1.0/profiles/marker")
 
 
-_FILLS = """
-import errno
-from lxdnode.node import cli
-from lxdnode.node.tls import keypair
-place, prepare = keypair._rename_into_place, keypair._prepare
-def fill(directory, name):
-    if (directory / "fills").exists():
-        (directory / "fills").rename(directory / "full")
-        raise OSError(errno.ENOSPC, "No space left on device")
-    place(directory, name)
-def write(directory, *rest):
-    if (directory / "full").exists():
-        raise OSError(errno.ENOSPC, "No space left on device")
-    prepare(directory, *rest)
-keypair._rename_into_place, keypair._prepare = fill, write
-cli.main()
-"""
-
-
 def test_half_installed_key_stays_trusted_after_retry(directory: Path) -> None:
     two = Cluster(directory / "again", 2, PREFIX + "j")
-    two[2].program = [sys.executable, "-c", _FILLS]
+    two[2].program = patched_daemon(clustering.fill_disk_during_key_write)
     try:
         two.start().form(storage_pools=[POOL])
         (two[2].directory / "fills").touch()

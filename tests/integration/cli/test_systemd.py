@@ -6,28 +6,18 @@ scripts/test-package tests the units with a real systemd.
 import json
 import os
 import socket
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.harness.daemons import LXD_NODE, Cluster, UnixConnection, processes_of, scaled_timeout, short_name, within
+from tests.harness.programs import isolated, python_call
 from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.real_exec
 
 # Executes a command as systemd does. It gets the socket from the test, because `Daemon` passes no descriptors.
-_ACTIVATE = """
-import os, sys
-from lxdnode.drivers.linux.process import Process
-listening = Process.open(int(sys.argv[1])).get_fd(int(sys.argv[2]))
-os.dup2(listening, 3)
-os.set_inheritable(3, True)
-log = os.fstat(2)
-os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS="1", JOURNAL_STREAM=f"{log.st_dev}:{log.st_ino}")
-os.execv(sys.argv[3], sys.argv[3:])
-"""
 
 
 @pytest.fixture
@@ -53,7 +43,7 @@ def notifications(servers: Cluster) -> Iterator[socket.socket]:
         listening.listen()
         receiver.bind(str(path))
         receiver.settimeout(scaled_timeout(60))
-        member.program = [sys.executable, "-c", _ACTIVATE, str(os.getpid()), str(listening.fileno()), str(LXD_NODE)]
+        member.program = [*python_call(isolated.activate_by_socket, os.getpid(), listening.fileno()), str(LXD_NODE)]
         member.extra = {"NOTIFY_SOCKET": str(path)}
         yield receiver
 

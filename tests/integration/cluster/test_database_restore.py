@@ -1,7 +1,6 @@
 """Restoring database backups taken during an operation, or on a server that lost its database."""
 
 import shutil
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -10,24 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
-_WAITING = """
-import os, trio
-from lxdnode.drivers.storage.registry import find
-from lxdnode.node import cli
-def held(step):
-    async def late(*arguments, **more):
-        flag = os.environ["LXD_DIR"] + ".hold"
-        while os.path.exists(flag):
-            open(flag + "s", "w").close()
-            await trio.sleep(0.05)
-        return await step(*arguments, **more)
-    return late
-driver = find("dir")
-driver._make, driver._remove = held(driver._make), held(driver._remove)
-cli.main()
-"""
 _POOLS, _CONTAINERS = "/1.0/storage-pools", "/1.0/containers"
 _VOLUMES = f"{_POOLS}/default/volumes/custom"
 _EMPTY = {"name": "work", "source": {"type": "none"}}
@@ -37,7 +21,7 @@ _EMPTY = {"name": "work", "source": {"type": "none"}}
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A one-member cluster whose storage operations can be paused, and a server to join it."""
     created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "s")
-    created[1].program = [sys.executable, "-c", _WAITING]
+    created[1].program = patched_daemon(faults.hold_volume_directories)
     try:
         created.start()[1].bootstrap(storage_pools=[POOL], profiles=[ROOT_ALONE])
         yield created

@@ -1,54 +1,36 @@
 """Requests between members that are delayed until they are obsolete."""
 
 import shutil
-import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster.remove_member import MemberRemovals
+from lxdnode.node.cluster.resync import Resync
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.membership import cluster, voters
+from tests.harness.programs import clustering, patched_daemon
 
 __all__ = ["cluster"]
 
 pytestmark = pytest.mark.slow
 
-_PROGRAM = """
-import os, trio
-from lxdnode.node import cli
-from lxdnode.node.cluster.membership import Membership
-from lxdnode.node.cluster.resync import Resync
-from lxdnode.node.cluster.remove_member import MemberRemovals
-step = {step}
-async def late(*arguments):
-    if {spared!r} in arguments:
-        return await step(*arguments)
-    print("begun early", flush=True)
-    while os.path.exists(os.environ["LXD_DIR"] + ".held"):
-        await trio.sleep(0.05)
-    try:
-        return await step(*arguments)
-    finally:
-        print("done late", flush=True)
-{step} = late
-cli.main()
-"""
 
-
-def _hold(member: Daemon, step: str, spared: str = "nothing") -> Path:
+def _hold(member: Daemon, step: Callable[..., object], spared: str = "nothing") -> Path:
     """Make a member pause before `step` while the returned file exists, unless `spared` is an argument."""
     member.terminate()
-    member.program = [sys.executable, "-c", _PROGRAM.format(step=step, spared=spared)]
+    member.program = patched_daemon(clustering.hold_method, f"{step.__module__}.{step.__qualname__}", spared)
     member.start().wait_ready()
     (flag := Path(f"{member.directory}.held")).touch()
     return flag
 
 
 @contextmanager
-def _held(member: Daemon, step: str, spared: str = "nothing") -> Iterator[None]:
+def _held(member: Daemon, step: Callable[..., object], spared: str = "nothing") -> Iterator[None]:
     """Delay a step that a member starts during the block until the block ends."""
     flag = _hold(member, step, spared)
     try:
@@ -66,7 +48,7 @@ def _lose_store(member: Daemon) -> Daemon:
 
 def test_delayed_reset_spares_rejoined_server(cluster: Cluster) -> None:
     _first, slow, removed = cluster.members
-    with ThreadPoolExecutor() as threads, _held(slow, "MemberRemovals._request_reset"):
+    with ThreadPoolExecutor() as threads, _held(slow, MemberRemovals._request_reset):
         threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
         within(20, "the member has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
         cluster.join(removed)
@@ -75,7 +57,7 @@ def test_delayed_reset_spares_rejoined_server(cluster: Cluster) -> None:
 
 def test_resync_succeeds_when_peer_knows_old_member_id(cluster: Cluster) -> None:
     first, away, lost = cluster.members
-    with _held(away, "Membership.begin_resync"):
+    with _held(away, Membership.begin_resync):
         away.terminate()
         first.delete(f"/1.0/cluster/members/{lost.name}")
         cluster.join(lost)
@@ -92,8 +74,8 @@ def test_resync_succeeds_when_peer_knows_old_member_id(cluster: Cluster) -> None
 
 def test_delayed_reset_does_not_complete_later_removal(cluster: Cluster) -> None:
     first, slow, removed = cluster.members
-    with ThreadPoolExecutor() as threads, _held(first, "MemberRemovals._wait_until"):
-        with _held(slow, "MemberRemovals._request_reset"):
+    with ThreadPoolExecutor() as threads, _held(first, MemberRemovals._wait_until):
+        with _held(slow, MemberRemovals._request_reset):
             threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
             within(20, "the member has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
             cluster.join(removed)
@@ -105,7 +87,7 @@ def test_delayed_reset_does_not_complete_later_removal(cluster: Cluster) -> None
 def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
     """The third voter has just crashed, so a demotion would lose quorum."""
     first, slow, lost = cluster.members
-    with _held(slow, "Membership.begin_resync", spared="unknown"):
+    with _held(slow, Membership.begin_resync, spared="unknown"):
         _lose_store(lost).wait_ready(40)
         within(15, "the resynced member is a voter", lambda: len(voters(slow)) == 3)
         while (leader := cluster.leader()) is not slow:  # A leader keeps its vote anyway.
@@ -118,7 +100,7 @@ def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
 
 def test_member_removed_during_resync_logs_remedy(cluster: Cluster) -> None:
     first, _second, lost = cluster.members
-    with _held(lost, "Resync._dial"):
+    with _held(lost, Resync._dial):
         _lose_store(lost)
         within(20, "the database loss is recorded", lambda: "begun early" in lost.output())
         first.delete(f"/1.0/cluster/members/{lost.name}?force=1")

@@ -1,7 +1,6 @@
 """Races and failures during joins, bootstraps and removals."""
 
 import shutil
-import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
@@ -11,57 +10,11 @@ from typing import Any
 import pytest
 
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, short_name, within
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
 
-_PROGRAM = """
-import os, sys, threading, time, trio
-from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.registry import find
-from lxdnode.node import cli
-from lxdnode.node import local_state
-from lxdnode.node.cluster import remove_member
-from lxdnode.node.cluster.join import Join
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
-from lxdnode.node.cluster.raft_supervisor import RaftSession
-from lxdnode.node.server.tls_endpoints import Endpoints
-def flagged(word):
-    return os.path.exists(os.environ["LXD_DIR"] + "." + word)
-def slow(descriptor, sync=os.fdatasync):
-    while flagged("slow") and threading.current_thread() is not threading.main_thread():
-        time.sleep(0.05)
-    sync(descriptor)
-def held(word, step):
-    async def late(*arguments):
-        await step(*arguments)
-        print("after", word, flush=True)
-        while flagged(word):
-            await trio.sleep(0.05)
-        if flagged(word + "-fails"):
-            raise DriverError("the host refuses")
-    return late
-async def create(self, create=find("dir").create):
-    return {**self.config, "source": str(self.source)} if flagged("takes") else await create(self)
-async def end(self, end=RaftSession.stop):
-    await end(self)
-    if flagged("ends"):
-        os.unlink(os.environ["LXD_DIR"] + ".ends")
-        os.kill(os.getpid(), 15)
-        await trio.sleep(3)
-def sync_folder(folder, sync=local_state.sync_directory):
-    if flagged("unsynced") and sys._getframe(1).f_code.co_name == "exchange":
-        raise OSError(28, "No space left on device")
-    sync(folder)
-RaftSession.stop, local_state.sync_directory = end, sync_folder
-os.fdatasync, find("dir").create = slow, create
-Join._catch_up = held("caught-up", Join._catch_up)
-ResourceManagers.create_all_on_host = held("parts", ResourceManagers.create_all_on_host)
-Endpoints._await_others = held("key", Endpoints._await_others)
-ResourceManagers.remove_all_from_host = held("emptied", ResourceManagers.remove_all_from_host)
-remove_member.LEAVE_TIMEOUT = 8.0
-cli.main()
-"""
 _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
 
 
@@ -76,7 +29,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """
     created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "j")
     for member in created.members:
-        member.program = [sys.executable, "-c", _PROGRAM]
+        member.program = patched_daemon(clustering.hold_join_steps)
     try:
         created.start()[1].bootstrap(storage_pools=[POOL])
         yield created

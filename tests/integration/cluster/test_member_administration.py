@@ -2,7 +2,6 @@
 
 import base64
 import json
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,15 +10,10 @@ from typing import Any
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
 MEMBERS = "/1.0/cluster/members"
-_WITHOUT_LXC = """
-from lxdnode.drivers.lxc.forkserver import client
-client._START = "raise OSError('liblxc.so.1: cannot open shared object file')"
-from lxdnode.node.cli import main
-main()
-"""
 _BRIDGE = {"name": "lxdbr0", "config": {"ipv4.address": "none", "ipv6.address": "none"}}
 _DEFAULTS = {"description": "", "groups": ["default"], "failure_domain": "default"}
 
@@ -28,7 +22,7 @@ _DEFAULTS = {"description": "", "groups": ["default"], "failure_domain": "defaul
 def servers(directory: Path) -> Iterator[Cluster]:
     """A cluster without a password: m1 to m3 run containers, and m4 is a witness. m5 has not joined."""
     created = Cluster(directory / "a", 5, PREFIX + "a")
-    created[4].program = [sys.executable, "-c", _WITHOUT_LXC]
+    created[4].program = patched_daemon(clustering.remove_liblxc)
     try:
         first = created.start()[1]
         config = {"core.https_address": first.address}

@@ -20,6 +20,7 @@ from tests.harness.crash.points import enable_tracing, is_dead, restart_if_crash
 from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.fakes import maas
 from tests.harness.images import unique_image
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import PREFIX, host_of
 
 pytestmark = pytest.mark.slow
@@ -46,17 +47,6 @@ while b"/refetch" not in (stream := server.accept()[0]).recv(65536):
     stream.close()
 body = sys.argv[3].encode("latin-1")
 stream.sendall(b"HTTP/1.1 %s X\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (sys.argv[2].encode(), len(body), body))
-"""
-SLOW_POOLS = """
-import trio
-from lxdnode.node import cli
-from lxdnode.node.storage.instance_volumes import Storage
-start = Storage.start
-async def slowly(self):
-    await trio.sleep(3)
-    await start(self)
-Storage.start = slowly
-cli.main()
 """
 
 
@@ -358,7 +348,7 @@ def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Clust
         removed.patch(create_with_many_snapshots(removed), {"devices": {"eth0": eth0}})
         assert known.devices
         _crash_before_cleanup(remover, removed)
-        remover.program = [sys.executable, "-c", SLOW_POOLS]
+        remover.program = patched_daemon(clustering.mount_pools_late, 3)
         assert restart_if_crashed(remover)
         within(10, "the MAAS device is deleted", lambda: known.devices == {})
 
@@ -373,7 +363,7 @@ def test_removal_during_daemon_startup_frees_maas_addresses(three: Cluster) -> N
         removed.post("/1.0/containers?target=m3", {"name": "c1", "source": {"type": "none"}, "devices": {"eth0": eth0}})
         assert known.devices
         remover.terminate()
-        remover.program = [sys.executable, "-c", SLOW_POOLS.replace("sleep(3)", "sleep(8)")]
+        remover.program = patched_daemon(clustering.mount_pools_late, 8)
         remover.start().wait_ready_without_quorum()
         within(5, "the remover accepts writes", lambda: remover.request("PATCH", "/1.0/profiles/default", {})[0] == 200)
         remover.delete("/1.0/cluster/members/m3?force=1")

@@ -1,32 +1,21 @@
 """Placement and image requirements in a cluster whose members have different architectures and cgroup versions."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.projects import temporary_project
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
-
-_OTHER_HOST = """
-import platform
-from pathlib import Path
-platform.machine = lambda: "s390x"
-from lxdnode.drivers.linux.cgroup import Layout
-from lxdnode.node.instances.running import runner
-runner.detect = lambda: Layout({}, Path("/sys/fs/cgroup"), frozenset())
-from lxdnode.node.cli import main
-main()
-"""
 
 
 @pytest.fixture(scope="module")
 def mixed(directory: Path) -> Iterator[Cluster]:
     """Two members, of which m2 believes that it has another architecture and only cgroup v2."""
     created = Cluster(directory / "x", 2, PREFIX + "x")
-    created[2].program = [sys.executable, "-c", _OTHER_HOST]
+    created[2].program = patched_daemon(clustering.imitate_other_host)
     try:
         yield created.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE])
     finally:

@@ -1,7 +1,6 @@
 """Slow and retried pool and network changes, which race with the leader's cleanup of abandoned ones."""
 
 import os
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -9,16 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import BRIDGE, POOL, PREFIX
 
 pytestmark = pytest.mark.slow
-
-_HASTY = """
-from lxdnode.node import cli
-from lxdnode.node.cluster_resources import reconciler
-reconciler._FINALIZE_INTERVAL = 0.7
-cli.main()
-"""
 
 
 def _fail_late(directory: Path, *servers: Daemon) -> None:
@@ -27,7 +20,7 @@ def _fail_late(directory: Path, *servers: Daemon) -> None:
     tool.write_text("#!/bin/sh\nsleep 2; echo the disk is broken >&2; exit 1\n")
     tool.chmod(0o755)
     for server in servers:
-        server.program = [sys.executable, "-c", _HASTY]
+        server.program = patched_daemon(clustering.finalize_often)
         server.extra |= {"PATH": f"{directory}:{os.environ['PATH']}"}
 
 
@@ -106,23 +99,10 @@ def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
     assert result == ["later", "later"]
 
 
-_BUSY = """
-import trio
-from lxdnode.node import cli
-from lxdnode.node.networks.manager import Networks
-make = Networks.ensure_on_host
-async def slowly(self, record):
-    await trio.sleep(8 if record.config.get("dns.domain") == "slow" else 0)
-    return await make(self, record)
-Networks.ensure_on_host = slowly
-cli.main()
-"""
-
-
 def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
     """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"
-    cluster[1].program = [sys.executable, "-c", _BUSY]
+    cluster[1].program = patched_daemon(clustering.apply_networks_slowly)
     try:
         cluster.start().form(networks=[BRIDGE])
         within(

@@ -4,7 +4,6 @@ import os
 import random
 import shutil
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ from lxdnode.raft.node import BARRIER_TIMEOUT
 from tests.harness.crash.disk_faults import damage, fill
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
+from tests.harness.programs import faults, patched_daemon
 
 pytestmark = pytest.mark.slow
 
@@ -129,20 +129,6 @@ def test_container_exit_on_full_disk_does_not_crash_daemon(small: Daemon, image:
     small.delete("/1.0/containers/c1")
 
 
-_FULL = """
-import errno, os
-from lxdnode.node import cli
-from lxdnode.raft.storage.wal import WriteAheadLog
-def write(self, batch, write=WriteAheadLog.write):
-    if os.path.exists(os.environ["LXD_DIR"] + "/ballast"):
-        raise OSError(errno.ENOSPC, "No space left on device")
-    write(self, batch)
-WriteAheadLog.write = write
-cli.main()
-"""
-"""A daemon whose log writes fail at once, as on btrfs. On tmpfs the last page fits a few more."""
-
-
 def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
@@ -150,7 +136,7 @@ def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, 
     small.post("/1.0/profiles", {"name": "last"})
     small.kill()
     ballast = fill(small)
-    small.program = [sys.executable, "-c", _FULL]
+    small.program = patched_daemon(faults.fail_log_writes)
     small.start().wait_ready_without_quorum()
     started = time.monotonic()
     assert all("/1.0/profiles/last" in small.get("/1.0/profiles") for _ in range(20))

@@ -12,28 +12,16 @@ import pytest
 from tests.harness.api_paths import VOLUMES
 from tests.harness.crash.quorum_loss import UNKNOWN, leading
 from tests.harness.daemons import Cluster, UnixConnection, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
-
-_WAITING = """
-import os, trio
-from lxdnode.drivers.storage.registry import find
-from lxdnode.node import cli
-rename = find("dir").rename_volume
-async def late(*arguments):
-    await rename(*arguments)
-    while os.path.exists(os.environ["LXD_DIR"] + ".renamed"):
-        await trio.sleep(0.02)
-find("dir").rename_volume = late
-cli.main()
-"""
 
 
 @pytest.fixture
 def slowed(directory: Path) -> Iterator[Cluster]:
     """Three members that pause after renaming a volume while the file DIRECTORY.renamed exists."""
-    yield from cluster_with_program(_WAITING, directory, "w")
+    yield from cluster_with_program(patched_daemon(faults.hold_after_rename), directory, "w")
 
 
 def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_fingerprint: str) -> None:

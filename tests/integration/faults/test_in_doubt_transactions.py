@@ -1,6 +1,5 @@
 """In-doubt transactions on a partitioned leader, while the rest of the cluster continues."""
 
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.api_paths import VOLUMES
-from tests.harness.crash.quorum_loss import QUORUM_LAUNCHER, UNKNOWN, Scene
+from tests.harness.crash.quorum_loss import UNKNOWN, Scene
 from tests.harness.daemons import Cluster, short_name, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
@@ -23,7 +23,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members with two pools, whose transactions can be paused."""
     created = Cluster(directory / short_name(tmp_path), 3, PREFIX + "u")
     for member in created.members:
-        member.program = [sys.executable, "-c", QUORUM_LAUNCHER]
+        member.program = patched_daemon(faults.hold_transactions)
     try:
         created.start().form(storage_pools=[POOL])[1].post(_POOLS, _OTHER)
         yield created

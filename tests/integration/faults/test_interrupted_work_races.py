@@ -12,8 +12,9 @@ import pytest
 
 from lxdnode.raft.consensus.raw_node import IDLE_COMMIT
 from lxdnode.raft.node import COMMIT_TIMEOUT
-from tests.harness.crash.paused_steps import PAUSING_LAUNCHER, at, follower, make, mark
+from tests.harness.crash.paused_steps import at, follower, make, mark
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def three(directory: Path) -> Iterator[Cluster]:
-    yield from cluster_with_program(PAUSING_LAUNCHER, directory, "h")
+    yield from cluster_with_program(patched_daemon(faults.hold_steps), directory, "h")
 
 
 def restart(member: Daemon) -> None:

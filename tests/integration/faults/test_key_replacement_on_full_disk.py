@@ -1,7 +1,6 @@
 """Replacing a member's key on a disk that has room for only some of the files."""
 
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,8 +9,8 @@ import pytest
 from lxdnode.node.tls import keypair
 from tests.harness.crash.disk_faults import fill
 from tests.harness.daemons import Cluster, Daemon, short_name, within
-from tests.harness.legacy_shared_key import OLDER
 from tests.harness.namespaces import run
+from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
@@ -25,7 +24,7 @@ def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
     first, program = created[1], created[1].program
     first.directory.mkdir(mode=0o711, parents=True)
     run("mount", "-t", "tmpfs", "-o", "size=32m", "keys", str(first.directory))
-    first.program = [sys.executable, "-c", OLDER]
+    first.program = patched_daemon(clustering.share_one_key)
     try:
         created.start().form(storage_pools=[POOL])
         first.terminate()

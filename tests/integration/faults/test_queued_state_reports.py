@@ -12,23 +12,16 @@ from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from tests.harness.crash.quorum_loss import Scene
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, cluster_with_program
 
 pytestmark = pytest.mark.slow
-
-_PROGRAM = """
-from lxdnode.node import cli
-from lxdnode.node.instances.running import idmap_shift
-from lxdnode.node.instances.running import status_writer
-idmap_shift.supports_idmapped_mount, status_writer._RETRY_INTERVAL = lambda path: False, 6.0
-cli.main()
-"""
 
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Three members without ID-mapped mounts that retry state reports slowly."""
-    yield from cluster_with_program(_PROGRAM, directory, "w")
+    yield from cluster_with_program(patched_daemon(faults.shift_and_report_late), directory, "w")
 
 
 @pytest.fixture

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from tests.harness.api_paths import VOLUMES
-from tests.harness.crash.quorum_loss import QUORUM_LAUNCHER, Scene
+from tests.harness.crash.quorum_loss import Scene
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.images import CONTAINERS
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PROFILE, cluster_with_program
 
 pytestmark = pytest.mark.slow
@@ -21,7 +22,7 @@ _REFUSED = {"config": {"user.refused": "yes"}}
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Three members whose syncs and transactions can be paused, and which fail to apply `user.refused`."""
-    yield from cluster_with_program(QUORUM_LAUNCHER, directory, "q")
+    yield from cluster_with_program(patched_daemon(faults.hold_transactions), directory, "q")
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ from tests.harness.cgroups import cgroups_of
 from tests.harness.daemons import Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
@@ -213,32 +214,19 @@ def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Pat
     assert groups.frozen and status(server) == "Frozen"  # A freeze by the user persists.
 
 
-_SLOW_GROUPS = """\
-import fcntl, sys
-from lxdnode.drivers.linux import blocking_io
-
-def wait(event, arguments):
-    if event == "open" and "lxd-node.payload." in str(arguments[0]):
-        with open(__file__) as gate:
-            fcntl.flock(gate, fcntl.LOCK_SH)
-
-blocking_io._TIMEOUT = 3
-sys.addaudithook(wait)
-"""
-
-
 def test_container_is_thawed_despite_slow_cgroup_access(
     server: Daemon, box: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The container was frozen for a copy, which the daemon detects only after its startup."""
-    groups, gate = cgroups_of(server, "c1"), tmp_path / "sitecustomize.py"
+    groups = cgroups_of(server, "c1")
+    gate = tmp_path / "gate"
     pid = server.get(f"{URL}/state")["pid"]
     server.kill()
     groups.freeze(True)
-    gate.write_text(_SLOW_GROUPS)
+    gate.touch()
     with gate.open() as closed, monkeypatch.context() as slow:
         fcntl.flock(closed, fcntl.LOCK_EX)
-        slow.setitem(server.extra, "PYTHONPATH", str(tmp_path))
+        slow.setattr(server, "program", patched_daemon(faults.hold_cgroup_access, str(gate)))
         server.start().wait_ready()
         assert status(server) == "Running" and groups.frozen
     within(scaled_timeout(5), "the container is thawed", lambda: not groups.frozen)

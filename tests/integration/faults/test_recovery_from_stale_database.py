@@ -11,9 +11,10 @@ import pytest
 
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
 from lxdnode.node.local_state import LocalState
-from tests.harness.crash.paused_steps import PAUSING_LAUNCHER, at, follower, make, mark
+from tests.harness.crash.paused_steps import at, follower, make, mark
 from tests.harness.crash.stale_database import URL, create, start, unpersisted
 from tests.harness.daemons import Cluster, Daemon
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
@@ -22,7 +23,7 @@ CUSTOM = "/1.0/storage-pools/default/volumes"
 
 @pytest.fixture
 def three(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    yield from cluster_with_program(PAUSING_LAUNCHER, directory, request.param)
+    yield from cluster_with_program(patched_daemon(faults.hold_steps), directory, request.param)
 
 
 def recover(member: Daemon) -> None:

@@ -14,9 +14,10 @@ import pytest
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.tls import keypair
 from lxdnode.raft import recovery
-from tests.harness.crash.paused_steps import PAUSING_LAUNCHER, at, follower, make, mark
+from tests.harness.crash.paused_steps import at, follower, make, mark
 from tests.harness.crash.stale_database import URL, create, pid_of, start, unpersisted
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def three(directory: Path) -> Iterator[Cluster]:
-    yield from cluster_with_program(PAUSING_LAUNCHER, directory, "o")
+    yield from cluster_with_program(patched_daemon(faults.hold_steps), directory, "o")
 
 
 @pytest.fixture
@@ -198,7 +199,7 @@ def test_files_do_not_start_under_stale_namesake_record(three: Cluster, member: 
 
 def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Path, image: bytes) -> None:
     """The files are kept as orphans. An unprivileged container is adopted with its configuration."""
-    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "r")) as created:
+    with closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "r")) as created:
         member = follower(three := next(created))
         member.post("/1.0/images", image)
         member.post(f"/1.0/containers?target={member.name}", {"name": "plain", "source": {"type": "none"}})
@@ -217,7 +218,7 @@ def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Pa
 
 
 def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> None:
-    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "t")) as created:
+    with closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "t")) as created:
         member = follower(three := next(created))
         member.post("/1.0/images", image)
         member.post(f"/1.0/storage-pools/default/volumes?target={member.name}", {"name": "v", "type": "custom"})
@@ -243,7 +244,7 @@ def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> N
 
 def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path) -> None:
     with (
-        closing(cluster_with_program(PAUSING_LAUNCHER, directory, "d")) as created,
+        closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "d")) as created,
         ThreadPoolExecutor() as pool,
         ExitStack() as removal,
     ):
@@ -262,7 +263,7 @@ def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path)
 
 
 def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, image: bytes) -> None:
-    with closing(cluster_with_program(PAUSING_LAUNCHER, directory, "e")) as created:
+    with closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "e")) as created:
         member = follower(three := next(created))
         member.post("/1.0/images", image)
         create(member)

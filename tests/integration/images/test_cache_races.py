@@ -1,6 +1,5 @@
 """Concurrent changes to a cached image while a transaction on it is pending."""
 
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -10,37 +9,17 @@ import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.images import CONTAINERS, IMAGES, unique_image
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX, PROFILE
 
 pytestmark = pytest.mark.slow
-
-_WAITING = """
-import os, trio
-from lxdnode.node import cli
-from lxdnode.node.images import auto_update
-from lxdnode.node.store.store import Store
-transact, auto_update._DAY, auto_update._MAX_CHECK_INTERVAL = Store.transact, 0.001, 0
-async def late(self, rule, *, request, **more):
-    flag = os.environ["LXD_DIR"] + "." + request.partition(" image ")[0]
-    if not os.path.exists(flag):
-        return await transact(self, rule, request=request, **more)
-    print("waits:", request, flush=True)
-    while os.path.exists(flag):
-        await trio.sleep(0.05)
-    try:
-        return await transact(self, rule, request=request, **more)
-    finally:
-        print("ended:", request, flush=True)
-Store.transact = late
-cli.main()
-"""
 
 
 @pytest.fixture(scope="module")
 def servers(directory: Path) -> Iterator[Cluster]:
     """An image server, and a server with fast expiry whose image transactions can be paused."""
     created = Cluster(directory / "w", 2, PREFIX + "w")
-    created[2].program = [sys.executable, "-c", _WAITING]
+    created[2].program = patched_daemon(faults.hold_image_transactions)
     try:
         created.start()
         created[1].patch("/1.0", {"config": {"core.https_address": created[1].address}})

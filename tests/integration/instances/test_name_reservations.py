@@ -8,32 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
 
-_LONG = """
-import os, pathlib, trio
-from lxdnode.drivers.storage.btrfs import streams
-from lxdnode.node import cli
-from lxdnode.node.instances.root_volume import RootVolumes
-from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
-from lxdnode.node.storage.instance_volumes import Storage
-def lasting(step, work):
-    async def held(*arguments):
-        flag = pathlib.Path(os.environ["LXD_DIR"] + "." + step)
-        if flag.exists() and not flag.read_text():
-            flag.write_text("held")
-            while flag.exists():
-                await trio.sleep(0.05)
-        return await work(*arguments)
-    return held
-streams.receive = lasting("receive", streams.receive)
-Storage.rename_container = lasting("rename", Storage.rename_container)
-RootVolumes._fill = lasting("fill", RootVolumes._fill)
-SnapshotVolumes.rename = lasting("snapshot", SnapshotVolumes.rename)
-cli.main()
-"""
 ROOT = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
 Held = Callable[[str, str, object], Callable[[], object]]
 
@@ -41,7 +20,9 @@ Held = Callable[[str, str, object], Callable[[], object]]
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members with the btrfs pool `fast` and `stays` on m2. A file DIRECTORY.STEP pauses a step."""
-    for cluster in cluster_with_program(_LONG, directory / short_name(tmp_path), "n"):
+    for cluster in cluster_with_program(
+        patched_daemon(faults.hold_with_reserved_name), directory / short_name(tmp_path), "n"
+    ):
         for member in cluster.members:
             body = {"name": "fast", "driver": "btrfs", "config": {"size": "256MiB"}}
             cluster[1].post(f"/1.0/storage-pools?target={member.name}", body)

@@ -10,31 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 URL = "/1.0/instances/c1"
 NEVER = "0001-01-01T00:00:00Z"
 HOUR = 3600
-_PROGRAM = """
-import os, pathlib, types
-from lxdnode.node.cli import main
-from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.snapshots import scheduler
-
-clock, crash = pathlib.Path({clock!r}), pathlib.Path({crash!r})
-scheduler.time = types.SimpleNamespace(time=lambda: clock.stat().st_mtime)
-scheduler._MAX_SLEEP = scheduler._MIN_SCAN_INTERVAL = 0.05
-confirm = snapshot_db.mark_created
-
-def crash_or_confirm(*arguments):
-    if crash.exists():
-        crash.unlink()
-        os._exit(1)
-    confirm(*arguments)
-
-snapshot_db.mark_created = crash_or_confirm
-main()
-"""
 _unique = count()
 
 
@@ -52,7 +33,8 @@ def advance(clock: Path, seconds: float) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path, clock: Path) -> Iterator[Cluster]:
-    yield from cluster_with_program(_PROGRAM.format(clock=str(clock), crash=str(directory / "crash")), directory, "t")
+    program = patched_daemon(faults.control_snapshot_schedules, str(clock), str(directory / "crash"))
+    yield from cluster_with_program(program, directory, "t")
 
 
 @pytest.fixture

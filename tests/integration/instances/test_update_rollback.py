@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -11,37 +10,17 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX, PROFILE
 
 pytestmark = pytest.mark.slow
-
-_REFUSING = """
-import trio
-from lxdnode.drivers.errors import DriverError
-from lxdnode.node import cli
-from lxdnode.node.instances.running import preflight
-from lxdnode.node.instances.running import status_writer
-from lxdnode.node.errors import Unavailable
-commit, updating = status_writer.StatusWriter._commit, set()
-async def late(self, id, report):
-    if report.state == status_writer.STOPPED and id not in updating:
-        raise Unavailable("no quorum")
-    await commit(self, id, report)
-status_writer.StatusWriter._commit, status_writer._RETRY_INTERVAL = late, 0.2
-async def refuse(node, runner, id):
-    updating.add(id)
-    await trio.sleep(3)
-    raise DriverError("the host refuses")
-preflight.check_next_start = refuse
-cli.main()
-"""
 
 
 @pytest.fixture(scope="module")
 def refusing(directory: Path) -> Iterator[Daemon]:
     """A server on which updates fail after three seconds. Stop reports commit only during such an update."""
     created = Cluster(directory / "r", 1, PREFIX + "r")
-    created[1].program = [sys.executable, "-c", _REFUSING]
+    created[1].program = patched_daemon(faults.refuse_updates_slowly)
     try:
         created.start()
         created[1].post("/1.0/storage-pools", POOL)

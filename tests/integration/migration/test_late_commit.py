@@ -6,27 +6,16 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
 pytestmark = pytest.mark.slow
-
-_SLOW = """
-import os, time
-from lxdnode.node import cli
-sync = os.fdatasync
-def slow(descriptor):
-    while os.path.exists(os.environ["LXD_DIR"] + ".slow"):
-        time.sleep(0.05)
-    sync(descriptor)
-os.fdatasync = slow
-cli.main()
-"""
 
 
 @pytest.fixture
 def slowed(directory: Path) -> Iterator[Cluster]:
     """Three members, each of which blocks in fdatasync while the file DIRECTORY.slow exists."""
-    yield from cluster_with_program(_SLOW, directory, "d")
+    yield from cluster_with_program(patched_daemon(faults.hold_syncs), directory, "d")
 
 
 def test_move_with_late_first_commit_is_rolled_back(slowed: Cluster) -> None:

@@ -1,6 +1,5 @@
 """Adopting and deleting orphaned volumes concurrently with other operations."""
 
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
@@ -9,25 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
 
-_WAITING = """
-import os, trio
-from lxdnode.drivers.storage.registry import find
-from lxdnode.node import cli
-def held(step):
-    async def late(self, volume, *more):
-        await step(self, volume, *more)
-        print("done with", volume.name, flush=True)
-        while os.path.exists(os.environ["LXD_DIR"] + "." + volume.name):
-            await trio.sleep(0.05)
-    return late
-driver = find("dir")
-driver.delete_volume, driver.rename_volume = held(driver.delete_volume), held(driver.rename_volume)
-cli.main()
-"""
 _VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 
 
@@ -35,7 +20,7 @@ _VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 def slowed(directory: Path) -> Iterator[Daemon]:
     """A server that can be paused after it deletes or renames a volume."""
     created = Cluster(directory / "u", 1, PREFIX + "u")
-    created[1].program = [sys.executable, "-c", _WAITING]
+    created[1].program = patched_daemon(faults.hold_after_name_is_free)
     try:
         created.start()[1].post("/1.0/storage-pools", POOL)
         yield created[1]

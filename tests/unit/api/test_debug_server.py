@@ -1,7 +1,6 @@
 """The debug server must not let its clients exhaust resources or crash the daemon."""
 
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, cast
@@ -11,22 +10,7 @@ import trio
 
 from lxdnode.api.debug import server
 from tests.harness.inprocess_api import Client, free_port
-
-_UNPACKING = """
-import os, resource, threading, trio, zlib
-from lxdnode.api.debug import sampling
-resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-def unpack(packed=zlib.compress(os.urandom(9000))):
-    while True:
-        zlib.decompressobj().decompress(packed, 4096)
-async def look():
-    for _ in range(200):
-        await sampling.profile_memory(0.001)
-        await trio.sleep(0.001)
-threading.Thread(target=unpack, daemon=True).start()
-trio.run(look)
-os._exit(0)
-"""
+from tests.harness.programs import isolated, python_call
 
 
 @asynccontextmanager
@@ -63,4 +47,4 @@ async def test_connection_count_is_limited() -> None:
 
 
 def test_stopping_memory_profile_during_decompression_does_not_crash() -> None:
-    assert subprocess.run([sys.executable, "-c", _UNPACKING], timeout=60).returncode == 0
+    assert subprocess.run(python_call(isolated.profile_while_decompressing), timeout=60).returncode == 0

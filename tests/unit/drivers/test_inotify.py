@@ -3,7 +3,6 @@
 import os
 import resource
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.linux import inotify
+from tests.harness.programs import isolated, python_call
 
 
 @contextmanager
@@ -36,19 +36,8 @@ async def test_watch_polls_when_inotify_instance_is_unavailable(
         await watch.wait()
 
 
-_ONE_WATCH = """
-import pathlib, sys, trio
-from lxdnode.drivers.linux import inotify
-pathlib.Path("/proc/sys/user/max_inotify_watches").write_text("1")
-inotify._POLL_INTERVAL, top = 0.01, pathlib.Path(sys.argv[1])
-with inotify.DirectoryWatch() as watch:
-    watch.add([top / "bus", top / "001" / "device"])
-    (top / "001" / "device").touch()
-    trio.run(watch.wait)
-"""
-
-
 def test_watch_polls_when_watch_limit_is_reached(tmp_path: Path) -> None:
     """Container root can exhaust the host's watches. An already watched parent needs none, but is no substitute."""
     (tmp_path / "001").mkdir()
-    subprocess.run(["unshare", "--map-root-user", sys.executable, "-c", _ONE_WATCH, tmp_path], check=True, timeout=10)
+    program = python_call(isolated.watch_beyond_limit, str(tmp_path))
+    subprocess.run(["unshare", "--map-root-user", *program], check=True, timeout=10)
