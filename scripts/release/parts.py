@@ -53,6 +53,12 @@ PARTS = {
     "docker": Part("Docker in a container", "release", r"test_docker\.py"),
     "maintenance": Part("a rolling upgrade under database load", "release", r"test_rolling_maintenance\.py"),
     "endurance": Part("fault sweeps, chaos and long simulations", "release"),
+    "sanitizers": Part(
+        "the C code under AddressSanitizer and UndefinedBehaviorSanitizer",
+        commands=("scripts/sanitize relay", "scripts/sanitize interposer", "scripts/sanitize confine"),
+        covers=("drivers/*.c", "scripts/sanitize", "tests/harness/sanitizer_reports.c"),
+    ),
+    "coverage": Part("which lines the fast tests run, daemons included", commands=("scripts/coverage",)),
     "package": Part(
         "the Debian packages under systemd",
         commands=("scripts/test-package bookworm", "scripts/test-package trixie"),
