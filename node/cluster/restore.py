@@ -4,6 +4,7 @@ import socket
 from contextlib import suppress
 
 import msgspec
+import psutil
 import trio
 
 from lxdnode.node.auth import logins
@@ -26,6 +27,7 @@ from lxdnode.node.members.records import (
     KIND,
     MEMBER_SETTINGS,
     MEMBERS,
+    Member,
     MemberSettings,
     is_witness,
 )
@@ -33,6 +35,7 @@ from lxdnode.node.networks.records import NETWORKS, NOUN
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.settings.keys import (
+    ADDRESS,
     ADDRESS_KEYS,
     BACKUP_SIGNING_KEY,
     DAEMON_STORAGE,
@@ -41,7 +44,7 @@ from lxdnode.node.settings.keys import (
     PASSWORD,
     TRUST_CA,
 )
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, member_group
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, Setting, member_group
 from lxdnode.node.settings.settings import effective
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
@@ -125,6 +128,10 @@ class RestoredDatabase:
         if saved and tx.find(KIND, saved.name) == id:
             tx.release_name(KIND, saved.name)
         name = saved.name if saved else socket.gethostname()
+        if self.is_new_member and (replaced := self._member_at_own_address()):
+            name = replaced.name
+            if not self._node.settings.addresses():
+                tx.put(SETTINGS, ADDRESS, Setting(value=replaced.address), member_group(self.member))
         if member_db.is_clustered(self._present):
             name = current.name
         address = ""
@@ -140,6 +147,12 @@ class RestoredDatabase:
         if self.is_new_member and (groups := tx.raw_records(CLUSTER_GROUPS.name, "")):
             # A project that is restricted to some groups must be able to import its containers.
             tx.put(MEMBER_SETTINGS, id, MemberSettings(groups=tuple(sorted({DEFAULT_GROUP, *groups}))))
+
+    def _member_at_own_address(self) -> Member | None:
+        """Return the member of the backup whose IP address this host has, as after a reinstallation."""
+        own = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
+        members = member_db.members(self._backup)
+        return next((member for member in members if member.address.rpartition(":")[0].strip("[]") in own), None)
 
     def _adapt_credentials(self) -> None:
         """Record this server's keys, and delete the logins and tokens, which may have been used or revoked since."""

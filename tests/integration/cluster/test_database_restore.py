@@ -107,7 +107,16 @@ def test_container_moving_in_backup_is_not_left_busy(two: Cluster) -> None:
     two[1].post(_POOLS, {"name": "other", "driver": "dir"})
     two[1].post(_CONTAINERS, _EMPTY)
     with _restored(two[1], "POST", f"{_CONTAINERS}/work", {"name": "work", "migration": True, "pool": "other"}):
-        pass
+        data = _write(two[1], "other/containers/work/rootfs")
+    _adopt(two[1], data)  # The backup has the container in the pool that it has left.
+    two[1].delete(f"{_CONTAINERS}/work")
+
+
+def test_container_whose_move_was_undone_since_backup_is_not_left_busy(two: Cluster) -> None:
+    two[1].post(_POOLS, {"name": "other", "driver": "dir"})
+    two[1].post(_CONTAINERS, _EMPTY)
+    with _restored(two[1], "POST", f"{_CONTAINERS}/work", {"name": "work", "migration": True, "pool": "other"}):
+        two[1].post(f"{_CONTAINERS}/work", {"name": "work", "migration": True, "pool": "default"})
     two[1].delete(f"{_CONTAINERS}/work")
 
 
@@ -126,6 +135,7 @@ def test_restore_without_database_keeps_certificate_and_is_joinable(two: Cluster
     first.terminate()
     first.start().wait_ready()
     assert first.get("/1.0")["environment"]["certificate"] == info
+    assert first.get("/1.0/cluster")["server_name"] == "m1"
     two.join(two[2])
 
 
