@@ -229,8 +229,10 @@ def up() -> None:
         _start_qemu()
     else:
         state = _state_directory()
-        if not (state / "ready").exists():
-            _save_booted_state(state)
+        with open(CACHE / f"{state.name}.lock", "w") as lock:  # Guests with other names share the state.
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not (state / "ready").exists():
+                _save_booted_state(state)
         _create_disks(state / "root.qcow2")
         _start_qemu("-incoming", f"file:{state}/memory")
         _wait_until(lambda: _qmp("query-status")["status"] != "inmigrate", 120, "the saved state to load")
