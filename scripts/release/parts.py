@@ -9,6 +9,7 @@ PRODUCT = ("api", "node", "drivers", "raft", "constraints.txt", ":!*.md", ":!api
 """Git pathspecs of the daemon's code."""
 _PASSING_SUITES = (ROOT / "tests/compat/passing-suites.txt").read_text().split()
 """The functions of LXD's suite that must pass. tests/bench/results says why each of the others cannot."""
+_LONG = "release and not lab"
 _HOST = (".venv/bin/pytest", "--timeout=1800")
 _LAB = ("scripts/lab",)
 _UML = ("scripts/uml",)
@@ -20,7 +21,7 @@ class Part:
 
     Attributes:
         summary: What the part checks.
-        marker: Pytest marker of its tests, if it has any.
+        marker: Pytest marker expression for its tests, if it has any.
         pattern: Regular expression that the IDs of those tests contain. Without one, the part has the marker's
             tests that no other part has.
         runner: Command that takes pytest's arguments.
@@ -50,9 +51,9 @@ PARTS = {
     "ceph": Part("Ceph pools", "lab", "ceph", _UML, covers=_without_drivers("zfs", "lvm")),
     # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.
     "criu": Part("checkpoints and live migration", "lab", r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)"),
-    "docker": Part("Docker in a container", "release", r"test_docker\.py"),
-    "maintenance": Part("a rolling upgrade under database load", "release", r"test_rolling_maintenance\.py"),
-    "endurance": Part("fault sweeps, chaos and long simulations", "release"),
+    "docker": Part("Docker in a container", _LONG, r"test_docker\.py"),
+    "maintenance": Part("a rolling upgrade under database load", _LONG, r"test_rolling_maintenance\.py"),
+    "endurance": Part("fault sweeps, chaos and long simulations", _LONG),
     "sanitizers": Part(
         "the C code under AddressSanitizer and UndefinedBehaviorSanitizer",
         commands=("scripts/sanitize relay", "scripts/sanitize interposer", "scripts/sanitize confine"),

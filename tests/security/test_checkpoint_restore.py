@@ -19,7 +19,7 @@ from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.workloads.criu_counter import Counter, requires_criu
 
-pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
+pytestmark = [pytest.mark.release, pytest.mark.lab, requires_criu]
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from tests.harness.live_migration import counter, pair
 from tests.harness.workloads.criu_counter import Counter, requires_criu
 
 __all__ = ["counter", "pair"]
-pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
+pytestmark = [pytest.mark.release, pytest.mark.lab, requires_criu]
 
 
 def test_unrequested_checkpoint_is_rejected(pair: tuple[Daemon, Daemon], counter: Counter) -> None:

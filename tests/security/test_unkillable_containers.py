@@ -11,7 +11,7 @@ from lxdnode.drivers.linux.process import Process, parent
 from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import Daemon, scaled_timeout, within
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @contextmanager

@@ -8,6 +8,8 @@ import pytest
 
 from tests.harness.daemons import Cluster, UnixConnection
 
+pytestmark = pytest.mark.slow
+
 VOLUMES = "/1.0/storage-pools/default/volumes"
 OBJECTS = pytest.mark.parametrize(
     "kind", ["network", "pool", "image", "profile", "container", "root volume", "custom volume"]

@@ -20,7 +20,7 @@ from tests.harness.monitor import Monitor
 from tests.harness.namespaces import Host, run
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.stand_in("Candid")
+pytestmark = [pytest.mark.slow, pytest.mark.stand_in("Candid")]
 
 __all__ = ["candid"]
 

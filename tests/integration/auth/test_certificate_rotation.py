@@ -21,6 +21,8 @@ from tests.harness.certificates import pair_expiring_in
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
 from tests.harness.servers import POOL, host_of
 
+pytestmark = pytest.mark.slow
+
 _SHOWN = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], 8443), timeout=5), end='')"
 
 

@@ -15,6 +15,8 @@ from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX
 from tests.harness.tls_clients import curl
 
+pytestmark = pytest.mark.slow
+
 
 def install_pair(folder: Path, who: str, pair: KeyPair, signer: KeyPair) -> None:
     """Install a key pair and the CA certificate for a client or a server."""

@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness.daemons import Daemon, processes_of, scaled_timeout, within
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 ROOT = Path(__file__).parents[3]
 NAMESPACES = Path("/run/netns")

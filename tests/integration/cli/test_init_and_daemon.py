@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, short_name, within
 
-pytestmark = pytest.mark.real_exec
+pytestmark = [pytest.mark.slow, pytest.mark.real_exec]
 
 
 @pytest.fixture

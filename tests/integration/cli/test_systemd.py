@@ -15,7 +15,7 @@ from tests.harness.daemons import LXD_NODE, Cluster, UnixConnection, processes_o
 from tests.harness.programs import isolated, python_call
 from tests.harness.servers import PREFIX
 
-pytestmark = pytest.mark.real_exec
+pytestmark = [pytest.mark.slow, pytest.mark.real_exec]
 
 # Executes a command as systemd does. It gets the socket from the test, because `Daemon` passes no descriptors.
 

@@ -12,6 +12,8 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
+pytestmark = pytest.mark.slow
+
 _POOLS, _CONTAINERS = "/1.0/storage-pools", "/1.0/containers"
 _VOLUMES = f"{_POOLS}/default/volumes/custom"
 _EMPTY = {"name": "work", "source": {"type": "none"}}

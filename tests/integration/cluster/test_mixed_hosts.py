@@ -10,6 +10,8 @@ from tests.harness.programs import clustering, patched_daemon
 from tests.harness.projects import temporary_project
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def mixed(directory: Path) -> Iterator[Cluster]:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.chaos.runner import chaos
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = [pytest.mark.release, pytest.mark.chaos]
 
 
 SWITCHED_OFF = [

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.crash import containers, membership
 from tests.harness.crash.points import sweep_crash_points
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.timeout(900)

@@ -15,6 +15,7 @@ def test_fence_kills_the_container_of_a_hung_daemon_even_after_its_own_death(dir
         assert "failed over" in chaos.run(1, "stop_daemon_and_kill_fence")
 
 
+@pytest.mark.release
 def test_check_notices_two_copies_without_fencing(directory: Path, image: bytes) -> None:
     (own := directory / "off").mkdir(mode=0o711)
     with failover_chaos(own, image, fencing=False) as chaos, pytest.raises(TwoCopies):

@@ -14,7 +14,7 @@ from tests.harness.container_leaks import create, host_resources, is_clean
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture

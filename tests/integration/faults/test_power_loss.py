@@ -9,7 +9,7 @@ from tests.harness.crash.fixture import POOLS
 from tests.harness.crash.points import sweep_crash_points
 from tests.harness.crash.power_loss import PowerLossFixture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 WORKS = ("create", "create empty", "copy", "rename", "restore", "delete", "resize")
 
 

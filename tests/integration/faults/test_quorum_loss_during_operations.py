@@ -158,6 +158,7 @@ def test_pool_backing_store_is_removed_after_late_delete_commit(scene: Scene) ->
     delete()
 
 
+@pytest.mark.release
 def test_batched_record_deletion_completes_after_quorum_loss(scene: Scene) -> None:
     """Regression: all remaining batches must be retried, not only the one that failed."""
     member, path = scene.member, scene.create("many", source={"type": "none"})

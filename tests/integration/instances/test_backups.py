@@ -295,6 +295,7 @@ def large(server: Daemon) -> Iterator[str]:
     server.lxc("delete", "--force", "large", check=False)
 
 
+@pytest.mark.slow
 def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) -> None:
     server.put(f"/1.0/containers/{large}/state", {"action": "start"})
     assert server.request("POST", f"/1.0/containers/{large}/backups", {"name": "cut"})[0] == 202
@@ -308,6 +309,7 @@ def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) ->
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
 
 
+@pytest.mark.slow
 def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "s"})
     content = export(server, large)

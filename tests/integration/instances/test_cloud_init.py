@@ -18,7 +18,7 @@ from tests.harness.debian import debian_with_cloud_init
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 SEED = "/var/lib/cloud/seed/nocloud-net"
 _DATA = """\

@@ -3,11 +3,12 @@
 Each long operation is paused at a gate, so the overlap does not depend on timing or on the amount of data.
 """
 
+import itertools
 import json
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -216,9 +217,13 @@ OPERATIONS = {
 }
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-@pytest.mark.parametrize("name", OPERATIONS)
-@pytest.mark.parametrize("driver", POOLS)
+def sweep(names: Iterable[str]) -> Iterator[object]:
+    """Yield every (driver, name, command). CI runs every fifth, and the release check runs the others."""
+    for number, case in enumerate(itertools.product(POOLS, names, COMMANDS)):
+        yield pytest.param(*case, marks=[pytest.mark.release] if number % 5 else [])
+
+
+@pytest.mark.parametrize(("driver", "name", "command"), list(sweep(OPERATIONS)))
 def test_command_during_long_operation(member: Daemon, driver: str, name: str, command: str) -> None:
     long = OPERATIONS[name]
     method, path, body = long.request
@@ -324,9 +329,7 @@ SESSIONS: dict[str, Callable[[Daemon, str], AbstractContextManager[str]]] = {
 }
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-@pytest.mark.parametrize("name", SESSIONS)
-@pytest.mark.parametrize("driver", POOLS)
+@pytest.mark.parametrize(("driver", "name", "command"), list(sweep(SESSIONS)))
 def test_command_during_exec_or_file_transfer(member: Daemon, driver: str, name: str, command: str) -> None:
     create(member, POOLS[driver], running=True)
     with SESSIONS[name](member, command) as operation:

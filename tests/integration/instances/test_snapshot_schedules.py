@@ -13,6 +13,8 @@ from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
+pytestmark = pytest.mark.slow
+
 URL = "/1.0/instances/c1"
 NEVER = "0001-01-01T00:00:00Z"
 HOUR = 3600

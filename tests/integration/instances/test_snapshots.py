@@ -196,7 +196,7 @@ def test_snapshot_does_not_take_over_foreign_data(server: Daemon, name: str) -> 
 @pytest.fixture(scope="module")
 def large(server: Daemon) -> Iterator[str]:
     """A container large enough to interrupt its copy."""
-    done = server.call("POST", "/1.0/images", unified(assemble(find_busybox(), padding=160)))
+    done = server.call("POST", "/1.0/images", unified(assemble(find_busybox(), padding=160), compress=False))
     source = {"type": "image", "fingerprint": done["metadata"]["fingerprint"]}
     server.post("/1.0/containers", {"name": "large", "source": source, "config": {"user.a": "1"}})
     yield "large"
@@ -209,6 +209,7 @@ def restart(server: Daemon) -> None:
     server.start().wait_ready()
 
 
+@pytest.mark.slow
 def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None:
     assert server.request("POST", f"/1.0/containers/{large}/snapshots", {"name": "cut"})[0] == 202
     within(10, "copying", lambda: (folder(server, large) / "cut/rootfs").exists())
@@ -218,6 +219,7 @@ def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None
     server.delete(f"/1.0/containers/{large}/snapshots/cut")
 
 
+@pytest.mark.slow
 def test_interrupted_snapshot_delete_is_completed(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "gone"})
     assert server.request("DELETE", f"/1.0/containers/{large}/snapshots/gone")[0] == 202
@@ -227,6 +229,7 @@ def test_interrupted_snapshot_delete_is_completed(server: Daemon, large: str) ->
     within(5, "the volume is deleted", lambda: not folder(server, large).exists())
 
 
+@pytest.mark.slow
 def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "whole"})
     server.put(f"/1.0/containers/{large}/state", {"action": "start"})
@@ -277,6 +280,7 @@ _PLACES = ("bin", "etc", "root", "tmp", "usr", "var")
 _LOCKSTEP = f"i=0; while :; do i=$((i + 1)); for place in {' '.join(_PLACES)}; do echo $i >/$place/count; done; done"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("megabytes", [0, 400], ids=["small", "large"])
 @pytest.mark.parametrize("what", ["snapshot", "copy"])
 def test_copy_of_running_container_is_point_in_time(server: Daemon, name: str, what: str, megabytes: int) -> None:

@@ -13,7 +13,7 @@ from tests.harness.workloads.criu_counter import Counter, requires_criu
 
 __all__ = ["counter", "pair"]
 
-pytestmark = [pytest.mark.lab, requires_criu]
+pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
 
 
 @pytest.mark.parametrize("mode", ["pull", "push", "relay"])

@@ -10,7 +10,7 @@ from tests.harness.fakes import maas
 from tests.harness.fakes.maas import FakeMaas
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.stand_in("MAAS")
+pytestmark = [pytest.mark.slow, pytest.mark.stand_in("MAAS")]
 
 AWAY = "Can't perform the operation because MAAS is currently unavailable"
 KEYS = ("maas.api.url", "maas.api.key")

@@ -18,7 +18,7 @@ from tests.harness.openvswitch import OpenVSwitch
 from tests.harness.requirements import has_module
 from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.slow, pytest.mark.lab]
 NETWORK = "/1.0/networks/lxdbr0"
 CONFIG = {
     "bridge.driver": "openvswitch",

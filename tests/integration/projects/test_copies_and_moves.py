@@ -9,6 +9,8 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.projects import create, lxc, read_note, temporary_project, write_note
 
+pytestmark = pytest.mark.slow
+
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 
 

@@ -15,6 +15,8 @@ from tests.harness.projects import (
 )
 from tests.harness.requirements import require_thin_pools, require_zfs
 
+pytestmark = pytest.mark.slow
+
 DRIVERS = ["dir", "btrfs", pytest.param("lvm", marks=pytest.mark.lab), pytest.param("zfs", marks=pytest.mark.lab)]
 
 

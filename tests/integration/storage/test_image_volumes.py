@@ -10,6 +10,8 @@ import pytest
 from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Cluster, Daemon, within
 
+pytestmark = pytest.mark.slow
+
 POOL = "/1.0/storage-pools/fast"
 VOLUMES = f"{POOL}/volumes"
 

@@ -11,6 +11,8 @@ import pytest
 from tests.harness.daemons import Cluster, Daemon, short_name
 from tests.harness.servers import BRIDGE, POOL, PROFILE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path, image: bytes) -> Iterator[Daemon]:

@@ -15,6 +15,8 @@ from lxdnode.raft import recovery
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.overlays import unmappable
 
+pytestmark = pytest.mark.slow
+
 URL = "/1.0/storage-pools/over/volumes/custom"
 USUAL = "/1.0/storage-pools/default/volumes/custom"
 DISK = {"type": "disk", "pool": "over", "source": "vol", "path": "/srv"}

@@ -27,20 +27,20 @@ def _seeds(rule: str) -> range:
     return range(first, first + 300)
 
 
-@pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= QUICK)) for n in range(ALL)])
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.release] * (n >= QUICK)) for n in range(ALL)])
 def test_no_acknowledged_write_is_lost(seed: int) -> None:
     world = run_scenario(seed)
     assert world.acknowledged  # Some seeds have no leader until the faults end, and acknowledge few.
 
 
-@pytest.mark.parametrize("rule", [*NEEDED[:2], *(pytest.param(rule, marks=pytest.mark.slow) for rule in NEEDED[2:])])
+@pytest.mark.parametrize("rule", [*NEEDED[:2], *(pytest.param(rule, marks=pytest.mark.release) for rule in NEEDED[2:])])
 def test_simulation_detects_disabled_rule(rule: str) -> None:
     with pytest.raises((InvariantViolation, Diverged)):
         for seed in _seeds(rule):
             run_scenario(seed, off=(rule,))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("rule", "faults", "members"),
     [
@@ -111,7 +111,7 @@ def test_prevote_protects_leader_from_one_way_partition() -> None:
     assert _unseated_by_one_that_hears_nobody(off=("pre_vote",))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_twenty_members_lose_no_acknowledged_write() -> None:
     world = run_scenario(3, members=20)
     assert len(world.members) == 20
