@@ -1,4 +1,4 @@
-"""The exception of the driver layer, and user-facing formatting of OS errors."""
+"""The exceptions of the driver layer, and user-facing formatting of OS errors."""
 
 import errno
 
@@ -10,6 +10,10 @@ _ADVICE = {
 
 class DriverError(Exception):
     """An operation on this host failed. The message names the object and includes the underlying error."""
+
+
+class RestoreRefused(DriverError):
+    """A volume's files cannot be replaced. They are unchanged, so there is nothing to finish or retry."""
 
 
 def format_os_error(error: OSError) -> str:

@@ -5,7 +5,7 @@ runs against every driver.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -281,7 +281,7 @@ class Driver(ABC):
         return ""
 
     async def reenable_quotas(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
-        """Re-enable volume quotas if the kernel has silently stopped enforcing them. Called periodically."""
+        """Re-enable volume quotas that the kernel has dropped, or could not enforce in full. Called periodically."""
 
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
@@ -321,11 +321,22 @@ class Driver(ABC):
                 )
                 undo.add(f"remove {target}", self.delete_volume, target)
 
+    async def check_restore(self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume]) -> None:  # noqa: B027  # Only ZFS refuses.
+        """Raise `RestoreRefused` if a restore, refresh or rebuild must not begin.
+
+        Args:
+            size: Bytes that the files of `snapshot` must fit in, or 0.
+            deleted: The snapshots that are deleted afterwards.
+        """
+
     @abstractmethod
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         """Restore a volume's contents from a snapshot, keeping the volume's configuration.
 
         A crash leaves a partial result, and the call can then be repeated.
+
+        Raises:
+            RestoreRefused: The call failed without changing any file.
         """
 
     @abstractmethod

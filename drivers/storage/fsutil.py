@@ -112,18 +112,22 @@ async def copy_changes(source: Path, target: Destination, *, limit: str = "") ->
     await _rsync(source, target, EXACT_TIMES, limit)
 
 
-async def _rsync(source: Path, target: Destination, comparison: str, limit: str) -> None:
-    options = (*_OPTIONS, comparison, _LIST_FIRST, "--bwlimit", limit or "0", *await target.options())
+async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:
+    options = (*_OPTIONS, comparison, *extra, _LIST_FIRST, "--bwlimit", limit or "0", *await target.options())
     argv = ("rsync", *options, "/source/", target.argument)
     reads, writes = {"/source": source}, {"/volume": target.volume}
     async with sandbox.running(*argv, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
         pass
 
 
-async def restore(source: Path, target: Path, *, limit: str = "") -> None:
-    """Make a directory that a container has used identical to `source`, and flush it to disk."""
+async def restore(source: Path, target: Path, *, limit: str = "", ignored: tuple[str, ...] = ()) -> None:
+    """Make a directory that a container has used identical to `source`, and flush it to disk.
+
+    Args:
+        ignored: Names in the top directory that are neither copied nor deleted.
+    """
     await prepare_for_rsync(target)
-    await copy(source, target, limit=limit)
+    await _rsync(source, Destination(target), "--checksum", limit, *(f"--exclude=/{name}" for name in ignored))
     await sync(target)
 
 

@@ -13,6 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.errors import RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
@@ -298,7 +299,8 @@ class Lifecycle:
     async def stopped(self, id: str, *, stateful: bool = False) -> AsyncIterator[None]:
         """Kill a running container for the duration of the block, and start it again afterwards.
 
-        The caller must hold the container's lock. If the block fails, the container stays stopped.
+        The caller must hold the container's lock. If the block fails, the container stays stopped, unless the error
+        is RestoreRefused.
 
         Args:
             stateful: Start from the checkpoint that the block provides, even if the container was not running.
@@ -306,7 +308,12 @@ class Lifecycle:
         live = self.runner.live(id)
         if live is not None:
             await self._stop_running(id, live, 0, force=True)
-        yield
+        try:
+            yield
+        except RestoreRefused:
+            if live is not None:
+                await self._start(id, False)
+            raise
         if live is not None or stateful:
             await self._start(id, stateful)
 

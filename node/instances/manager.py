@@ -21,6 +21,7 @@ from lxdnode.node.instances.migrations.manager import Migrations
 from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.placement import Launches
 from lxdnode.node.instances.profile_changes import ProfileChanges
+from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.instances.reconcile import ContainerReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.refresh import Refreshes
@@ -88,6 +89,7 @@ class ContainerManager:
             if began_alone:
                 await takeover.report_stopped()
             await self._recover(nursery)
+            nursery.start_soon(repair_quotas, self._node, self._storage)
             nursery.start_soon(logs.expire_periodically, self._node)
             nursery.start_soon(self.refreshes.delete_replaced_files)
             task_status.started()

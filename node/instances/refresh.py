@@ -24,13 +24,14 @@ from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.refresh import Stage, Transfer, delete_replaced_files, stage_for
+from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, Snapshot, expand
-from lxdnode.node.instances.root_volume import root_size
+from lxdnode.node.instances.root_volume import root_quota, root_size, root_volume
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.instances.source import ContainerSource, CopySource, ImageSource, SnapshotSource
@@ -147,6 +148,9 @@ class Refreshes:
 
             async def unpack() -> None:
                 await self._reserve(id, intent.stage, _stage_record(container), requestor)
+                if image is not None and driver.name == Zfs.name:  # An unpacked image would count towards the quota.
+                    await driver.copy_volume(await self._storage.image_volume(driver.pool, image.fingerprint), staged)
+                    return
                 await driver.create_volume(Volume(staged.kind, staged.name, {"size": root_size(instance)}), image=image)
                 if image is None:
                     async with driver.mounted(staged) as path:
@@ -163,10 +167,20 @@ class Refreshes:
             self._node.local_state.put(REFRESHES, id, intent)
             undo.add("delete the received data", self._clean_up, id, intent)
             await stage()
+            await self._check_commit(id, intent)
             point_of_no_return()
             self._node.store.check_quorum()
         self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
         await self._finish(id, requestor)
+
+    async def _check_commit(self, id: str, intent: RefreshIntent) -> None:
+        view = self._node.store.view()
+        instance = expand(view, id)
+        container = instance.container
+        lost = [snapshot.name for key in intent.lost if (snapshot := view.get(SNAPSHOTS, key, id))]
+        await self._storage.snapshots.check_restore(
+            container.pool, root_volume(container), _pending_name(intent.stage), lost, root_quota(instance)
+        )
 
     async def _reserve(self, id: str, key: str, snapshot: Snapshot, requestor: str) -> None:
         pending = msgspec.structs.replace(snapshot, name=_pending_name(key), phase="pending")
@@ -281,7 +295,7 @@ class Refreshes:
             await self._has_replaced_files.wait()
 
     def _stage(self, container: Container, intent: RefreshIntent) -> Stage:
-        volume = Volume(Kind.CONTAINER, container.qualified_name, container.volume)
+        volume = root_volume(container)
         return stage_for(self._storage.driver(container.pool), volume, _pending_volume(container, intent.stage))
 
     async def _transact(self, id: str, requestor: str, rule: Callable[[Tx], None]) -> None:

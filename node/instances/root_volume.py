@@ -38,6 +38,16 @@ def root_size(instance: Expanded) -> str:
     return root_disk(instance.devices)[1].get("size", "")
 
 
+def root_quota(instance: Expanded) -> int:
+    """Return the size in bytes of a container's root disk device or else of its volume, or 0 if neither has one."""
+    return parse_size(root_size(instance)) or parse_size(instance.container.volume.get("size", ""))
+
+
+def root_volume(container: Container) -> Volume:
+    """Return a container's volume, with its configuration."""
+    return Volume(Kind.CONTAINER, container.qualified_name, container.volume)
+
+
 class RootVolumes:
     """Root volumes and related local data of this member's containers.
 
@@ -166,8 +176,7 @@ class RootVolumes:
         driver = self._storage.driver(container.pool)
         default = container.volume.get("size", "") if driver.name in QUOTA_DRIVERS else ""
         if driver.capabilities.quotas:
-            volume = Volume(Kind.CONTAINER, container.qualified_name, container.volume)
-            await driver.set_quota(volume, parse_size(size) or parse_size(default))
+            await driver.set_quota(root_volume(container), parse_size(size) or parse_size(default))
 
     async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
         """Delete a container's local data and the named snapshots. Its logs are kept until they expire."""

@@ -84,6 +84,16 @@ class SnapshotVolumes:
             undo.add(f"delete {volume}", driver.delete_volume, volume)
             self._pools.link(name, driver.path(volume))
 
+    async def check_restore(self, pool: str, volume: Volume, name: str, deleted: Iterable[str], size: int = 0) -> None:
+        """Raise RestoreRefused if a container's `volume` must not be restored from the snapshot `name`.
+
+        Args:
+            deleted: Names of the snapshots that are deleted afterwards.
+            size: Bytes that the snapshot's files must fit in, or 0.
+        """
+        lost = [_volume(volume.name, one) for one in deleted]
+        await self._pools.driver(pool).check_restore(_volume(volume.name, name), volume, size, lost)
+
     async def restore(self, pool: str, container: str, name: str, config: Mapping[str, str]) -> None:
         """Restore a container's root volume from a snapshot, keeping the volume's configuration.
 

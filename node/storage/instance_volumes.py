@@ -274,6 +274,10 @@ class Storage(Pools):
             self.link(name, path)
         return path
 
+    async def image_volume(self, pool: str, fingerprint: str) -> Volume:
+        """Return an image's volume in a pool with optimized images, creating it if necessary."""
+        return await self._image_volumes.ensure(pool, fingerprint)
+
     async def image_content(self, fingerprint: str) -> ImageContent:
         """Return an image as the content for a new volume. It is fetched from another member if necessary."""
         return await self._image_volumes.content(fingerprint)

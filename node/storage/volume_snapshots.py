@@ -14,7 +14,8 @@ from functools import partial
 import msgspec
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, keys
 from lxdnode.drivers.storage.base import Driver
@@ -172,6 +173,8 @@ class VolumeSnapshots:
         if not await driver.has_volume(files):
             raise NodeError(f"The snapshot's data is missing from {driver.location(files)}")
         disk = await block_volume_files.current_size(driver.path(files)) if volume.is_block else 0
+        size = 0 if volume.is_block else parse_size(volume.config.get("size", ""))
+        await driver.check_restore(files, to_driver_volume(volume), size, list(map(to_driver_snapshot, restore.lost)))
         self._node.store.check_quorum()
         check_idle(id)
         try:
@@ -183,29 +186,35 @@ class VolumeSnapshots:
                 else "shorten keys and descriptions"
             )
             raise TooLarge(f"{error}: {advice} first") from None
+        is_intact = not is_being_restored(self._node.local_state, id)
         self._node.local_state.put(_RESTORES, id, restore)
-        await self._finish_restore(id, requestor)
+        await self._finish_restore(id, requestor, is_intact=is_intact)
 
-    async def _finish_restore(self, id: str, requestor: str) -> None:
+    async def _finish_restore(self, id: str, requestor: str, *, is_intact: bool = False) -> None:
         """Carry out a volume's pending restore, if it has one.
 
         The intent record is kept until the files are restored and the database is updated.
+
+        Args:
+            is_intact: No earlier attempt has changed the files, so the restore is dropped if the driver refuses it.
         """
         if (restore := self._node.local_state.get(_RESTORES, id, RestoreIntent)) is None:
             return
         try:
-            await self._restore(id, restore, requestor)
+            await self._restore(id, restore, requestor, is_intact)
         except (DriverError, NotFound):
             self._node.local_state.delete(_RESTORES, id, durably=True)
             raise
         self._node.local_state.delete(_RESTORES, id, durably=True)
 
-    async def _restore(self, id: str, restore: RestoreIntent, requestor: str) -> None:
+    async def _restore(self, id: str, restore: RestoreIntent, requestor: str, is_intact: bool) -> None:
         driver, volume = self._find(id)
         _restore_source(self._node.store.view(), id, restore)  # For validation only.
         try:
             await driver.restore_volume(to_driver_snapshot(restore.snapshot), to_driver_volume(volume))
         except DriverError as error:
+            if is_intact and isinstance(error, RestoreRefused):
+                raise
             raise NodeError(
                 f"Volume '{volume.name}' may be partly restored and cannot be used until a restore succeeds. "
                 f"The restore is retried every minute: {error}"

@@ -4,11 +4,10 @@ The conformance suite covers what all drivers share.
 """
 
 import os
-import subprocess
 import sys
 import tarfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,10 +16,10 @@ import pytest
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import base_mounted
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.zfs import datasets
-from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.drivers.storage.zfs import cli, datasets
 from tests.harness.requirements import require_zfs
 from tests.harness.versions import ROOT
+from tests.harness.zfs import made, run
 
 pytestmark = pytest.mark.lab
 
@@ -31,22 +30,6 @@ SNAPSHOTS = [Volume(Kind.SNAPSHOT, f"c1/s{number}") for number in range(3)]
 @pytest.fixture(autouse=True)
 def zfs() -> None:
     require_zfs()
-
-
-@asynccontextmanager
-async def made(directory: Path, name: str) -> AsyncIterator[Zfs]:
-    """Yield a loop-backed pool whose zpool has a unique name."""
-    created = Zfs(directory, name, {"size": "256MiB", "zfs.pool_name": f"lxdn-{name}"})
-    created = Zfs(directory, name, await created.create())
-    try:
-        yield created
-    finally:
-        await created.delete()
-
-
-def run(*arguments: str | Path) -> list[str]:
-    """Run a command and return its output lines."""
-    return subprocess.run(arguments, check=True, capture_output=True, text=True).stdout.splitlines()
 
 
 async def test_pool_with_damaged_zpool_can_be_deleted(tmp_path: Path) -> None:
@@ -103,7 +86,7 @@ def test_zfs_snapshot_directory_reveals_no_files(tmp_path: Path) -> None:
 
 async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Snapshots created by others are kept."""
-    real = datasets.zfs
+    real = cli.zfs
 
     async def killed(*arguments: str) -> list[list[str]]:
         if arguments[0] in ("clone", "destroy"):
@@ -114,6 +97,7 @@ async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkey
         await pool.create_volume(C1)
         run("zfs", "snapshot", "lxdn-died/containers/c1@daily")
         with monkeypatch.context() as patch, suppress(DriverError):
+            patch.setattr(cli, "zfs", killed)
             patch.setattr(datasets, "zfs", killed)
             await pool.copy_volume(C1, C2)
         list_all = ("zfs", "list", "-H", "-r", "-t", "snapshot", "-o", "name", "lxdn-died")

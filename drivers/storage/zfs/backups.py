@@ -16,7 +16,8 @@ import trio
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive, tar_transfer
-from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
+from lxdnode.drivers.storage.zfs.cli import zfs
+from lxdnode.drivers.storage.zfs.datasets import Datasets
 from lxdnode.drivers.storage.zfs.streams import temporary_volume
 
 _HEADER = struct.Struct("=8xQQ8xIIQQ")

@@ -1,66 +1,43 @@
 """Create, clone and delete the ZFS datasets of a pool's volumes with the `zfs` command.
 
 A clone depends on a snapshot of its origin. So that copies outlive their source, deleting an origin first promotes one
-of its clones, and the snapshot is deleted with the last clone. Dependent datasets are never destroyed, since they may
-be someone else's.
+of its clones, and the snapshot is deleted with the last clone. A promoted clone is charged for the data, so if all
+clones have a quota, the origin is instead retired: hidden until they are gone. Dependent datasets are never destroyed,
+since they may be someone else's.
 """
 
 import os
 import re
 import uuid
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import structlog
 import trio
 
-from lxdnode.drivers.command import retry_while_busy, run, running
+from lxdnode.drivers.command import run, running
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind
+from lxdnode.drivers.storage.zfs import quotas
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, destroy, exists, get, roll_back, zfs
 
 logger = structlog.get_logger(__name__)
 
-NONE = "-"
-"""How `zfs` prints a property that has no value."""
 DESCRIPTION = "lxd-node:description"
 """Property that holds the encoded description of a custom volume or of its snapshot."""
-BUSY = re.compile(r"is busy")
-_UNACCOUNTED_BYTES = 64 << 20
-"""Allowance in bytes for data that has been written to a dataset but not yet accounted."""
 _SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
 """Matches this driver's snapshot names. Snapshots that administrators create have descriptive names."""
-_TYPE_DATASETS = {directory for directory, _mode in DIRECTORIES.values()}
+REPLICA_SNAPSHOT = re.compile(r".*@replica-([\w-]+)\.([\w-]+)")
+RETIRED = "images/.retired-"
+"""Prefix of the deleted datasets that clones still depend on."""
+KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
+"""The type of the volumes under each parent dataset."""
+_OWN_SETTING = re.compile(rf"(?:{DESCRIPTION}|recordsize)=.*|mountpoint=legacy|canmount=noauto")
+"""Matches the properties, other than limits, that this driver or LXD sets on a volume."""
 _delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
-
-
-async def zfs(*args: str) -> list[list[str]]:
-    """Run `zfs` and return its output as rows of tab-separated fields, or raise `DriverError`."""
-    return [line.split("\t") for line in os.fsdecode(await run("zfs", *args)).splitlines()]
-
-
-async def exists(dataset: str) -> bool:
-    """Return whether a ZFS dataset exists."""
-    try:
-        await zfs("list", "-H", "-o", "name", dataset)
-    except DriverError as error:
-        if "does not exist" in str(error):
-            return False
-        raise
-    return True
-
-
-async def get(dataset: str, *properties: str) -> list[str]:
-    """Return the values of a dataset's properties, with sizes in bytes."""
-    [values] = await zfs("list", "-H", "-p", "-o", ",".join(properties), dataset)
-    return values
-
-
-async def destroy(*args: str) -> None:
-    """Run `zfs destroy`, retrying for a few seconds while the dataset is busy."""
-    await retry_while_busy(lambda: zfs("destroy", *args), BUSY)
 
 
 @dataclass(frozen=True)
@@ -105,7 +82,8 @@ class Datasets:
     async def clone(self, source: str, target: str) -> None:
         """Clone the current state of a dataset. This is instant and uses no space."""
         async with self.temporary_snapshots(source) as [snapshot]:
-            await zfs("clone", snapshot, self.path(target))
+            quota = (await quotas.read(snapshot)).for_copy()
+            await zfs("clone", "-o", quota.assignment, snapshot, self.path(target))
 
     async def duplicate(self, source: str, target: str, *, rebase: bool = False) -> None:
         """Create a copy that is independent of a dataset, with `zfs send` and `zfs receive`.
@@ -123,11 +101,12 @@ class Datasets:
                 finally:
                     os.close(write)
             await zfs("destroy", f"{self.path(target)}@{snapshot.partition('@')[2]}")
+            await zfs("set", (await quotas.read(snapshot)).for_copy().assignment, self.path(target))
 
     async def _image_snapshot(self, name: str) -> str:
         """Return the snapshot of an image volume from which a dataset was cloned, directly or not, or ""."""
         origin = self.path(name)
-        while origin != NONE and not origin.startswith(self.path(f"{DIRECTORIES[Kind.IMAGE][0]}/")):
+        while origin != NONE and not quotas.IMAGE.fullmatch(origin):
             [origin] = await get(origin.partition("@")[0], "origin")
         return "" if origin == NONE else origin
 
@@ -143,26 +122,99 @@ class Datasets:
             )
 
     async def delete(self, name: str) -> None:
-        """Delete a dataset if it exists, first promoting one of its clones if it has any.
+        """Delete a dataset if it exists. Its clones keep their data, and their usage and quota if they have one.
 
         Raises:
-            DriverError: Its only clones are datasets that are not volumes of this pool.
+            DriverError: It has a held snapshot, or its only clones are datasets that are not volumes of this pool.
         """
-        path = self.path(name)
         async with _delete_locks[self.base]:
             if name in await self.all():  # Check the list, because `zfs` fails on names that it considers invalid.
-                clones = await self._clones(path)
-                volume_clones = [clone for clone in clones if self.is_volume(clone)]
-                if clones and not volume_clones:
-                    raise DriverError(_has_clones_message(path, clones))
-                if volume_clones:
-                    await _promote(volume_clones[0], path)
-                await destroy("-r", path)
+                await self._collect(await self._delete(self.path(name)))
 
-    async def _clones(self, path: str) -> list[str]:
-        """Return the clones of a dataset's newest cloned snapshot. Promoting one also moves all older snapshots."""
-        listing = await zfs("list", "-H", "-d", "1", "-t", "snapshot", "-S", "createtxg", "-o", "clones", path)
-        return next((clones.split(",") for [clones] in listing if clones not in ("", NONE)), [])
+    async def collect_retired(self) -> None:
+        """Free what no clone needs of the retired datasets. A crash may have interrupted that."""
+        async with _delete_locks[self.base]:
+            for name in await self.all():
+                if name.startswith(RETIRED) and await exists(self.path(name)):
+                    await self._collect(self.path(name))
+
+    async def _collect(self, path: str) -> None:
+        """Free what no clone needs of a dataset and its origins, if they are retired. Failures are logged."""
+        try:
+            while path.startswith(self.path(RETIRED)):
+                path = await self._delete(path)
+        except DriverError as error:
+            logger.warning("failed to free the space of a deleted volume", dataset=path, error=str(error))
+
+    async def _delete(self, path: str) -> str:
+        """Destroy or retire a dataset, and return the dataset to pass to `_collect`."""
+        listing = await zfs("list", "-Hp", "-d", "1", "-t", "filesystem,snapshot", "-o", "name,origin,userrefs", path)
+        if held := [name for name, _origin, holds in listing if holds not in ("0", NONE)]:
+            raise DriverError(f'Cannot delete {path}: there is a hold on {", ".join(held)}. Run "zfs release" first')
+        if len(listing) > 1 and (cloned := await self.cloned_snapshots(path)):
+            newest, clones = cloned[0]  # Promoting one of these also moves all older snapshots.
+            volumes = [clone for clone in clones if self.is_volume(clone)]
+            if not volumes:
+                raise DriverError(_has_clones_message(path, clones))
+            heirs = [name for name, quota in await zfs("list", "-Hp", "-o", "name,quota", *volumes) if quota == "0"]
+            if not heirs:
+                return await self._retire(path, newest)
+            await zfs("promote", heirs[0])
+        await destroy("-r", path)
+        return dataset_of(listing[0][1])
+
+    async def _retire(self, path: str, newest: str) -> str:
+        """Hide a dataset and return its new name. If it is hidden, free all that is newer than snapshot `newest`."""
+        if path.startswith(self.path(RETIRED)):
+            quota = quotas.Quota(image=(await quotas.read(path)).image)
+            await zfs("set", quota.assignment, *(f"{name}=none" for name in quotas.SPACE_PROPERTIES), path)
+            await roll_back("-r", newest)
+            return NONE
+        if quotas.IMAGE.fullmatch(path):  # Its new name will not show that it is an image.
+            await zfs("set", (await quotas.read(newest)).assignment, path)
+        retired = self.path(f"{RETIRED}{uuid.uuid4()}")
+        await zfs("rename", path, retired)
+        return retired
+
+    async def cloned_snapshots(self, path: str) -> list[tuple[str, list[str]]]:
+        """Return each ZFS snapshot of a dataset that has clones, with those, newest first. All names are full."""
+        listing = await zfs("list", "-H", "-d", "1", "-t", "snapshot", "-S", "createtxg", "-o", "name,clones", path)
+        return [(name, clones.split(",")) for name, clones in listing if clones not in ("", NONE)]
+
+    async def promote(self, name: str, is_donor: Callable[[str], bool]) -> None:
+        """Charge a clone for the data of its origins, as far back as `is_donor` accepts their full dataset names."""
+        async with _delete_locks[self.base]:
+            while is_donor(dataset_of((await get(self.path(name), "origin"))[0])):
+                await zfs("promote", self.path(name))
+
+    async def foreign_objects(self, *paths: str) -> list[str]:
+        """Describe the snapshots, bookmarks, holds, clones and children that others have added to some datasets."""
+        found = []
+        for name, holds, clones in await zfs("list", "-Hpr", "-t", "all", "-o", "name,userrefs,clones", *paths):
+            if not (name in paths or _SNAPSHOT.fullmatch(name) or REPLICA_SNAPSHOT.fullmatch(name)):
+                found.append(name)
+            elif holds not in ("0", NONE):
+                found.append(f"the hold on {name}")
+            found += [clone for clone in clones.split(",") if clone not in ("", NONE) and not self.is_volume(clone)]
+        return found
+
+    async def foreign_settings(self, path: str) -> list[str]:
+        """Describe the properties and delegated permissions that others have set on a dataset."""
+        settings = await _settings(path)
+        quota = quotas.decode(settings.pop(quotas.PROPERTY, NONE)) or quotas.Quota()
+        found = [
+            f"the property {name} of {path}"
+            for name, value in settings.items()
+            if not (_OWN_SETTING.fullmatch(f"{name}={value}") or name in quota.owned)
+            and not (name in quotas.SPACE_PROPERTIES and value == "0")
+        ]
+        if any(f" on {path} " in row[0] for row in await zfs("allow", path)):
+            found.append(f"the permissions on {path}")
+        return found
+
+    async def own_settings(self, path: str) -> list[str]:
+        """Return the properties, other than limits, that this driver has set on a dataset, as NAME=VALUE."""
+        return list(filter(_OWN_SETTING.fullmatch, map("=".join, (await _settings(path)).items())))
 
     async def require_no_foreign(self, *, include_datasets: bool) -> None:
         """Raise `DriverError` if deleting the pool would affect ZFS datasets that are not its volumes.
@@ -176,7 +228,7 @@ class Datasets:
             others = [clone for clone in clones.split(",") if clone not in ("", NONE) and not self.is_volume(clone)]
             if others:
                 raise DriverError(_has_clones_message(snapshot.partition("@")[0], others))
-        others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in _TYPE_DATASETS]
+        others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in KINDS]
         if include_datasets and others:
             raise DriverError(
                 f"Deleting {self.base} would also destroy {', '.join(others)}, which is not one of its volumes. "
@@ -185,24 +237,16 @@ class Datasets:
 
     def is_volume(self, path: str) -> bool:
         """Return whether the dataset with the full name `path` is a volume of the pool."""
+        return self.kind_of(path) is not None
+
+    def kind_of(self, path: str) -> Kind | None:
+        """Return the volume type of the dataset or snapshot with the full name `path`, or None if it has none."""
         directory, _, name = path.removeprefix(f"{self.base}/").partition("/")
-        return path.startswith(f"{self.base}/") and directory in _TYPE_DATASETS and bool(name)
+        return KINDS.get(directory) if path.startswith(f"{self.base}/") and name else None
 
     async def rename(self, name: str, new: str) -> None:
         """Rename a dataset within the pool."""
         await zfs("rename", self.path(name), self.path(new))
-
-    async def limit(self, name: str, size: int, *, use_refquota: bool, reserve: bool = False) -> None:
-        """Limit a dataset to `size` bytes (0 for no limit), and with `reserve`, guarantee it that much.
-
-        With `use_refquota`, snapshots do not count (`refquota`).
-        """
-        limits = {"refquota": size if use_refquota else 0, "quota": 0 if use_refquota else size}
-        reserved = {"refreservation": limits["refquota"] * reserve, "reservation": limits["quota"] * reserve}
-        # A quota cannot be below the reservation, nor a reservation above the quota.
-        steps = [dict.fromkeys(reserved, 0), limits, reserved] if reserve else [reserved, limits]
-        for step in steps:
-            await zfs("set", *(f"{key}={value or 'none'}" for key, value in step.items()), self.path(name))
 
     async def set_record_size(self, name: str, size: int) -> None:
         """Set the record size in bytes for the new files of a dataset, or inherit it if `size` is 0."""
@@ -219,7 +263,13 @@ class Datasets:
 
     async def usage(self, name: str, *, use_refquota: bool) -> int:
         """Return the bytes that count towards a dataset's quota. With `use_refquota`, snapshots do not count."""
-        return int((await get(self.path(name), "referenced" if use_refquota else "used"))[0])
+        used, referenced, origin, text = await get(self.path(name), "used", "referenced", "origin", quotas.PROPERTY)
+        quota = quotas.decode(text) or quotas.Quota()
+        if use_refquota:
+            return int(referenced)
+        if not quota.owned:
+            return int(used)
+        return max(int(used) - (quota.image if origin == NONE else 0), int(referenced) - quota.image, 0)
 
 
 def _has_clones_message(path: str, clones: Iterable[str]) -> str:
@@ -231,14 +281,7 @@ def _has_clones_message(path: str, clones: Iterable[str]) -> str:
     )
 
 
-async def _promote(clone: str, path: str) -> None:
-    """Promote a clone so that it takes over the snapshots of the dataset `path`.
-
-    Its quota is raised to cover them. Otherwise a nearly full clone could not be promoted, and its origin could never
-    be deleted.
-    """
-    quota, used = map(int, await get(clone, "quota", "used"))
-    if quota:
-        [taken] = await get(path, "used")
-        await zfs("set", f"quota={max(quota, used) + int(taken) + _UNACCOUNTED_BYTES}", clone)
-    await zfs("promote", clone)
+async def _settings(path: str) -> dict[str, str]:
+    """Return the properties that are set on a dataset itself. Values with line breaks or tabs are incomplete."""
+    listing = await zfs("get", "-Hp", "-s", "local,received", "-o", "name,property,value", "all", path)
+    return {row[1]: row[-1] for row in listing if row[0] == path and len(row) > 1}

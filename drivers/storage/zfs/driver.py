@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -10,17 +11,18 @@ import trio
 
 from lxdnode.drivers.command import retry_while_busy, run
 from lxdnode.drivers.config import is_false, is_true, parse_size, without_empty
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Freezer, Kind, Resources, StreamingDriver, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
-from lxdnode.drivers.storage.zfs import backups, lxd_layout, streams
-from lxdnode.drivers.storage.zfs.datasets import BUSY, Datasets, get
+from lxdnode.drivers.storage.zfs import backups, lxd_layout, quotas, streams
+from lxdnode.drivers.storage.zfs.cli import BUSY, get
+from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, Datasets
+from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
 
 logger = structlog.get_logger(__name__)
-_KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
 _NO_SNAPSHOT_AUTOMOUNT = "mntpoint=/dev/null"
 """Disables `.zfs/snapshot/NAME`, which makes the host automount a snapshot under this path. Container root could use it
 to read files that were deleted from a volume or its origin. `mount -i` skips ZFS's mount helper, which would pass the
@@ -111,6 +113,11 @@ class Zfs(RecoverableDriver, StreamingDriver):
 
     async def _delete_stale(self) -> None:
         await self.datasets.release_stale_snapshots()
+        await self.datasets.collect_retired()
+        await finish_replacements(self.datasets)
+
+    async def reenable_quotas(self) -> None:
+        await quotas.tighten(self.datasets.base)
 
     # Volumes.
 
@@ -134,6 +141,8 @@ class Zfs(RecoverableDriver, StreamingDriver):
             await self.datasets.set_record_size(dataset_name(volume), size)
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
+        if volume.kind.is_snapshot:  # Only a snapshot volume that was never written to is restored with a rollback.
+            options = f"{options or 'defaults'},noatime"
         args = ("-i", "-t", "zfs", "-o", f"{options or 'defaults'},{_NO_SNAPSHOT_AUTOMOUNT}")
         await run("mount", *args, self.datasets.path(dataset_name(volume)), path)
 
@@ -148,6 +157,37 @@ class Zfs(RecoverableDriver, StreamingDriver):
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self.datasets.rename(dataset_name(volume), dataset_name(renamed))
+
+    async def check_restore(self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume]) -> None:
+        datasets = self.datasets
+        existing = set(await self._list_volumes()) if deleted else set()
+        for path in (datasets.path(dataset_name(one)) for one in deleted if one in existing):
+            if foreign := await datasets.foreign_objects(path) + await datasets.foreign_settings(path):
+                raise RestoreRefused(
+                    f"Cannot replace the files of {volume}: that deletes one of its snapshots, and with it "
+                    f'{", ".join(foreign)}. Remove that with the "zfs" command first'
+                )
+        if size:
+            source = datasets.path(dataset_name(snapshot))
+            image = 0 if self._uses_refquota(volume.config) else (await quotas.read(source)).image
+            needed = int((await get(source, "referenced"))[0]) - image
+            if needed > size + quotas.OVERSHOOT:
+                raise RestoreRefused(
+                    f"Cannot replace the files of {volume}: the new ones need {needed} bytes, but its size is {size}. "
+                    "Increase the size first"
+                )
+
+    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+        async def copy_files() -> None:
+            await self._expose(volume)
+            async with self.mounted(snapshot) as files:
+                await fsutil.restore(files, self.path(volume), ignored=(".zfs",))  # For `snapdir=visible`.
+
+        name = dataset_name(volume)
+        await finish_replacements(self.datasets, only=name)
+        if not await self.has_volume(volume):
+            await self.copy_volume(snapshot, volume)
+        await Restore(self.datasets, dataset_name(snapshot), name, partial(self._unmounted, volume), copy_files).run()
 
     async def delete_volume(self, volume: Volume) -> None:
         async with Rollback() as undo:
@@ -208,10 +248,21 @@ class Zfs(RecoverableDriver, StreamingDriver):
         await self.set_quota(volume, parse_size(volume.config.get("size", "")))
         await self._apply_record_size(volume, is_new=False)
 
-    async def set_quota(self, volume: Volume, size: int) -> None:
+    async def set_quota(self, volume: Volume, size: int, *, force: bool = False) -> None:
+        """Limit a volume to `size` bytes. With `force`, one that uses more is accepted, and cannot grow."""
         use_refquota = self._uses_refquota(volume.config)
         reserve = is_true(self._volume_setting(volume.config, "zfs.reserve_space"))
-        await self.datasets.limit(dataset_name(volume), size, use_refquota=use_refquota, reserve=reserve)
+        path = self.datasets.path(dataset_name(volume))
+        await quotas.limit(path, size, use_refquota=use_refquota, reserve=reserve, force=force)
+
+    async def applied_sizes(self) -> dict[Volume, int]:
+        """Return the size in bytes of each volume whose limits are known to be in effect."""
+        base = self.datasets.base
+        return {
+            volume: quota.size
+            for path, quota in (await quotas.read_all(base)).items()
+            if quota.owned and not quota.accepts_any and (volume := _volume_of(path.removeprefix(f"{base}/")))
+        }
 
     async def usage(self, volume: Volume) -> int | None:
         return await self.datasets.usage(dataset_name(volume), use_refquota=self._uses_refquota(volume.config))
@@ -232,7 +283,7 @@ def dataset_name(volume: Volume) -> str:
 def _volume_of(name: str) -> Volume | None:
     """Return the volume that a dataset stands for, or None if the dataset is not a volume."""
     directory, slash, own = name.partition("/")
-    if not slash or directory not in _KINDS:
+    if not slash or directory not in KINDS or name.startswith(RETIRED):
         return None
-    kind = _KINDS[directory]
+    kind = KINDS[directory]
     return Volume(kind, own.replace(":", "/", 1) if kind is Kind.SNAPSHOT else own)

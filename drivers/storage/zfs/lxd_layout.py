@@ -12,7 +12,8 @@ import structlog
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, encode_description, unsupported
-from lxdnode.drivers.storage.zfs.datasets import DESCRIPTION, Datasets, destroy, zfs
+from lxdnode.drivers.storage.zfs.cli import destroy, zfs
+from lxdnode.drivers.storage.zfs.datasets import DESCRIPTION, Datasets
 
 logger = structlog.get_logger(__name__)
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"

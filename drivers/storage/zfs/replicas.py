@@ -8,18 +8,19 @@ found by their name alone, because deleting a dataset moves them to its clones.
 import re
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
-from contextlib import aclosing
+
+from msgspec.structs import replace
 
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
-from lxdnode.drivers.storage.zfs import streams
-from lxdnode.drivers.storage.zfs.datasets import zfs
+from lxdnode.drivers.storage.zfs import quotas, streams
+from lxdnode.drivers.storage.zfs.cli import dataset_of, zfs
+from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 
-_SNAPSHOT = re.compile(r".*@replica-([\w-]+)\.([\w-]+)")
 _DATASET = re.compile(r"images/\.replica-([\w-]+)\.([\w-]+)")
 _COMPLETE, _INCREMENTAL = b"c", b"i"
 """The first byte of a stream."""
@@ -35,7 +36,7 @@ class ZfsReplicas(Replicas):
     async def _snapshots(self) -> dict[tuple[str, str], str]:
         """Return the full name of each copy's snapshot by (set, name), except those that await their last clone."""
         listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self._datasets.base)
-        matches = (_SNAPSHOT.fullmatch(name) for name, is_deferred in listing if is_deferred == "off")
+        matches = (REPLICA_SNAPSHOT.fullmatch(name) for name, is_deferred in listing if is_deferred == "off")
         return {(match[1], match[2]): match[0] for match in matches if match}
 
     async def _snapshot(self, set_name: str, name: str) -> str:
@@ -63,20 +64,24 @@ class ZfsReplicas(Replicas):
         async with command.running(*argv, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
             async for block in tar_transfer.blocks(process):
                 yield bytes(block)
+        yield await streams.trailer(snapshot)
 
     async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
         first = await anext(chunks, b"")
         options = ("-o", f"origin={await self._snapshot(set_name, parent)}") if first[:1] == _INCREMENTAL else ()
         snapshot = f"{self._datasets.path(dataset_name(_holder(set_name, name)))}@replica-{set_name}.{name}"
         argv = ("zfs", "receive", "-u", *options, snapshot)
-        async with (
-            command.running(*argv, name=f"receiving {snapshot}", stdin=subprocess.PIPE) as process,
-            aclosing(tar_transfer.prepend(first[1:], chunks)) as stream,
-        ):
-            await tar_transfer.feed(process, stream)
+        async with command.running(*argv, name=f"receiving {snapshot}", stdin=subprocess.PIPE) as process:
+            quota = await streams.feed(process, first[1:], chunks)
+        await zfs("set", quota.assignment, dataset_of(snapshot))
 
     async def promote(self, set_name: str, name: str, volume: Volume) -> None:
-        await zfs("clone", await self._snapshot(set_name, name), self._datasets.path(dataset_name(volume)))
+        datasets = self._datasets
+        snapshot = await self._snapshot(set_name, name)
+        quota = replace((await quotas.read(snapshot)).for_copy(), accepts_any=True)
+        await zfs("clone", "-o", quota.assignment, snapshot, datasets.path(dataset_name(volume)))
+        if not volume.kind.is_snapshot:  # Otherwise the replicated data would not count towards its quota.
+            await datasets.promote(dataset_name(volume), lambda path: bool(_DATASET.search(path)))
         await self._pool.activate(volume)
 
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:

@@ -8,16 +8,24 @@ import json
 import subprocess
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import aclosing
 
+import msgspec
 import trio
 
 from lxdnode.drivers import command
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
+from lxdnode.drivers.storage.zfs import quotas
+from lxdnode.drivers.storage.zfs.cli import dataset_of, zfs
+from lxdnode.drivers.storage.zfs.datasets import Datasets
 
 _RECEIVE = 'while [ $# != 0 ]; do zfs receive -u ${1:+-o "origin=$1"} "$2" || exit; shift 2; done'
 """Receives one snapshot after another. Arguments are pairs of clone origin (or "") and snapshot name."""
+_TRAILER = b"\nquota "
+"""Starts the trailer. Unlike a header, that is ignored by members of earlier versions, which send none."""
+_MAX_TRAILER = 256
+"""Less than the last record of a ZFS stream, so that the content of a file is never taken for a trailer."""
 
 
 def temporary_volume() -> Volume:
@@ -34,23 +42,24 @@ async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes
     """
     async with datasets.temporary_snapshots(*names) as ends:
         steps = plan(ends, *await _lineage(datasets))
-        numbers = {_dataset(end): number for number, end in enumerate(ends)}
+        numbers = {dataset_of(end): number for number, end in enumerate(ends)}
         sent: dict[str | None, int | None] = {None: None}
         for number, (snapshot, _base) in enumerate(steps):
-            numbers.setdefault(_dataset(snapshot), len(numbers))
+            numbers.setdefault(dataset_of(snapshot), len(numbers))
             sent[snapshot] = number
-        yield json.dumps([(numbers[_dataset(snapshot)], sent[base]) for snapshot, base in steps]).encode() + b"\n"
+        yield json.dumps([(numbers[dataset_of(snapshot)], sent[base]) for snapshot, base in steps]).encode() + b"\n"
         for snapshot, base in steps:
             args = ("zfs", "send", *(("-i", base) if base else ()), snapshot)
             async with command.running(*args, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
                 async for block in tar_transfer.blocks(process):
                     yield bytes(block)
+        yield await trailer(ends[-1])
 
 
 async def is_ancestor(datasets: Datasets, base: str, snapshot: str) -> bool:
     """Return whether `snapshot` can be sent as the difference from the snapshot `base`."""
     origins, created = await _lineage(datasets)
-    fork = _ancestry(snapshot, origins, created).get(_dataset(base))
+    fork = _ancestry(snapshot, origins, created).get(dataset_of(base))
     return fork is not None and base in created and created[base] <= created[fork]
 
 
@@ -80,7 +89,7 @@ def plan(ends: Sequence[str], origins: Mapping[str, str], created: Mapping[str, 
     for snapshot in sorted(
         {origin for ancestry in ancestries for origin in ancestry.values()}, key=created.__getitem__
     ):
-        dataset, moment = _dataset(snapshot), created[snapshot]
+        dataset, moment = dataset_of(snapshot), created[snapshot]
         users = frozenset(
             n for n, ancestry in enumerate(ancestries) if dataset in ancestry and moment <= created[ancestry[dataset]]
         )
@@ -99,13 +108,33 @@ def _ancestry(end: str, origins: Mapping[str, str], created: Mapping[str, int]) 
     """
     ancestry = {}
     while end in created:  # Stop at origins outside the pool.
-        ancestry[_dataset(end)] = end
-        end = origins[_dataset(end)]
+        ancestry[dataset_of(end)] = end
+        end = origins[dataset_of(end)]
     return ancestry
 
 
-def _dataset(snapshot: str) -> str:
-    return snapshot.partition("@")[0]
+async def trailer(snapshot: str) -> bytes:
+    """Return the end of a transfer, which tells the receiver how to compute the quota of a snapshot's dataset."""
+    return _TRAILER + msgspec.json.encode((await quotas.read(snapshot)).for_copy())
+
+
+async def feed(process: trio.Process, first: bytes, chunks: AsyncIterator[bytes]) -> quotas.Quota:
+    """Write `first` and `chunks` to `zfs receive`, and return the content of their `trailer`."""
+    tail = first[-_MAX_TRAILER:]
+
+    async def watched() -> AsyncGenerator[bytes, None]:
+        nonlocal tail
+        yield first
+        async for chunk in chunks:
+            tail = (tail + chunk[-_MAX_TRAILER:])[-_MAX_TRAILER:]
+            yield chunk
+
+    async with aclosing(watched()) as stream:
+        await tar_transfer.feed(process, stream)
+        if await process.wait() == 0:
+            async for _chunk in stream:  # `zfs receive` does not wait for the trailer.
+                pass
+    return quotas.decode(tail.partition(_TRAILER)[2]) or quotas.Quota()
 
 
 async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterator[bytes]) -> None:
@@ -131,7 +160,8 @@ async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterato
         async with command.running(
             *("bash", "-c", _RECEIVE, "receive", *args), name=f"receiving {paths[-1]}", stdin=subprocess.PIPE
         ) as process:
-            await tar_transfer.feed(process, tar_transfer.prepend(rest, chunks))
+            quota = await feed(process, rest, chunks)
+        await zfs("set", quota.assignment, *paths)
         await datasets.release_snapshots(snapshots)
     finally:
         with trio.CancelScope(shield=True):

@@ -15,7 +15,8 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import DIRECTORIES, loop_file_path
 from lxdnode.drivers.storage.base_recoverable import host_mounts, require_owner_inactive
-from lxdnode.drivers.storage.zfs.datasets import BUSY, NONE, Datasets, destroy, exists, get, zfs
+from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, destroy, exists, get, zfs
+from lxdnode.drivers.storage.zfs.datasets import Datasets
 
 _OWNER_PROPERTY = "lxd-node:pool"
 """Property that holds the state directory and name of the pool that owns a dataset."""

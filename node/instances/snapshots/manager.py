@@ -20,6 +20,7 @@ from lxdnode.node.instances.intents import SNAPSHOTS, SnapshotIntent, readable
 from lxdnode.node.instances.lifecycle import SCHEDULED, Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Container, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
+from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots.freeze import freezer_for
@@ -203,7 +204,8 @@ class Snapshots:
             if stateful:
                 self._containers.runner.checkpoints.require("Failed to restore container state.")
             self._node.store.dry_run(lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host))
-            self._snapshots_destroyed_by_restore(container, owner, id)  # For validation only.
+            lost = self._snapshots_destroyed_by_restore(container, owner, id)
+            await self._volumes.check_restore(owner.pool, root_volume(owner), name, lost.values())
             self._node.store.check_quorum()
             await self._containers.root_volumes.recover_snapshot_rename(id)
             runs = self._containers.runner.live(container) is not None

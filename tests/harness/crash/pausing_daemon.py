@@ -13,10 +13,10 @@ from typing import Any
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.storage.zfs import datasets
+from lxdnode.drivers.storage.zfs import datasets, quotas
 from lxdnode.node.cli import main
 
-_READS = re.compile(r"(lvs|vgs|pvs|blkid|zfs list|zfs get) |.* --format json")
+_READS = re.compile(r"(lvs|vgs|pvs|blkid|zfs list|zfs get|zfs allow) |.* --format json")
 _run_process, _run_in_jail = trio.run_process, sandbox.run
 
 
@@ -35,6 +35,7 @@ async def _step(tool: str) -> None:
     if not _READS.match(tool) and _is_last():
         os.write(2, f"held after {tool}\n".encode())
         datasets._delete_locks.clear()  # The paused task may hold its pool's lock, which the next operation needs.
+        quotas._locks.clear()
         with trio.CancelScope(shield=True):
             await trio.Event().wait()
 

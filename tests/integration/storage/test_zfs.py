@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.pools import (
     C1,
     check_default_size,
@@ -21,6 +21,7 @@ from tests.harness.pools import (
 )
 from tests.harness.requirements import require_zfs
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
+from tests.harness.zfs import MIB, assert_room, fill, run
 
 pytestmark = pytest.mark.lab
 
@@ -138,11 +139,88 @@ def test_container_and_volume_move_to_another_pool_as_streams(pool: Daemon, fing
 def test_image_volume_is_deleted_while_its_clone_is_at_quota(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint, size="32MiB")
     pool.put(f"{C1}/state", {"action": "start"})
-    fill = ["dd", "if=/dev/urandom", "of=/root/large", "bs=1M", "count=64"]
-    assert pool.post(f"{C1}/exec", {"command": fill})["metadata"]["return"] != 0
+    large = ["dd", "if=/dev/urandom", "of=/root/large", "bs=1M", "count=64"]
+    assert pool.post(f"{C1}/exec", {"command": large})["metadata"]["return"] != 0
     pool.delete(f"{POOLS}/tank/volumes/image/{fingerprint}")
-    assert dataset_property("containers/c1", "origin") == "-"
-    assert int(dataset_property("containers/c1", "quota")) > 32 << 20
+    assert fingerprint not in dataset_property("containers/c1", "origin")
+    assert int(dataset_property("containers/c1", "quota")) == 32 * MIB
+    more = ["dd", "if=/dev/urandom", "of=/root/more", "bs=1M", "count=2"]
+    assert pool.post(f"{C1}/exec", {"command": more})["metadata"]["return"] != 0
+
+
+def test_quota_holds_through_copy_refresh_rebuild_and_upgrade(pool: Daemon, fingerprint: str) -> None:
+    top = pool.mounted / "storage-pools/tank"
+    root = top / "containers/c1/rootfs"
+    create(pool, "tank", "a", fingerprint, size="8MiB")
+    pool.lxc("copy", "a", "c1")
+    fill(top / "containers/a/rootfs/data", 4)
+    pool.lxc("copy", "a", "c1", "--refresh")
+    pool.lxc("config", "device", "set", "a", "root", "size=16MiB")
+    fill(top / "containers/a/rootfs/more", 7)
+    with pytest.raises(AssertionError, match="Increase the size first"):
+        pool.lxc("copy", "a", "c1", "--refresh")
+    pool.lxc("delete", "a")
+    assert int(dataset_property("containers/c1", "quota")) == 8 * MIB
+    assert_room(root, 4)
+    pool.post(f"{C1}/rebuild", {"source": {"type": "image", "fingerprint": fingerprint}})
+    assert_room(root, 8)
+
+    pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data", "config": {"size": "8MiB"}})
+    pool.terminate()
+    datasets = ("containers/c1", "custom/default_data")
+    for dataset in datasets:  # As 124bb122 left them.
+        run("zfs", "inherit", "lxd-node:quota", f"{NAME}/{dataset}")
+        run("zfs", "set", "quota=80M", f"{NAME}/{dataset}")
+    pool.start().wait_ready()
+    within(30, "the repair", lambda: {int(dataset_property(one, "quota")) for one in datasets} == {8 * MIB})
+    pool.delete(f"{POOLS}/tank/volumes/custom/data")
+
+
+def test_restore_refresh_and_rebuild_keep_held_snapshots_and_properties(pool: Daemon, fingerprint: str) -> None:
+    dataset = f"{NAME}/containers/c1"
+    create(pool, "tank", "c1", fingerprint, size="32MiB")
+    write(pool, "before")
+    pool.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool, "after")
+    pool.lxc("copy", "c1", "c2")
+    run("zfs", "snapshot", f"{dataset}@daily")
+    run("zfs", "hold", "backup", f"{dataset}@daily")
+    run("zfs", "set", "com.example:backup=yes", dataset)
+    pool.lxc("restore", "c1", "s1")
+    assert read(pool) == "before"
+    pool.lxc("copy", "c2", "c1", "--refresh")
+    assert read(pool) == "after"
+    pool.post(f"{C1}/rebuild", {"source": {"type": "image", "fingerprint": fingerprint}})
+    assert "note" not in pool.get(f"{C1}/files?path=/root")
+    start(pool)
+    assert dataset_property("containers/c1", "com.example:backup") == "yes"
+    run("zfs", "snapshot", f"{dataset}@next")
+    run("zfs", "send", "-n", "-i", "@daily", f"{dataset}@next")
+    run("zfs", "release", "backup", f"{dataset}@daily")
+
+
+def test_refused_restore_leaves_volumes_usable_and_is_not_retried(pool: Daemon, fingerprint: str) -> None:
+    volume = f"{POOLS}/tank/volumes/custom/data"
+    datasets = {C1: "containers/c1", volume: "custom/default_data"}
+    create(pool, "tank", "c1", fingerprint, size="8MiB")
+    start(pool)
+    pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data", "config": {"size": "8MiB"}})
+    for url, dataset in datasets.items():
+        file = pool.mounted / "storage-pools/tank" / dataset / "large"
+        fill(file, 5)
+        pool.post(f"{url}/snapshots", {"name": "s1"})
+        file.unlink()
+        run("zfs", "snapshot", f"{NAME}/{dataset}@daily")
+        with pytest.raises(ApiError, match="which are unchanged: with its snapshots"):
+            pool.put(url, {"restore": "s1"})
+        run("zfs", "destroy", f"{NAME}/{dataset}@daily")
+    assert pool.get(C1)["status"] == "Running"
+    pool.terminate()
+    pool.start().wait_ready()
+    pool.lxc("storage", "volume", "attach", "tank", "data", "c1", "/srv")
+    assert not any((pool.mounted / "storage-pools/tank" / one / "large").exists() for one in datasets.values())
+    pool.lxc("storage", "volume", "detach", "tank", "data", "c1")
+    pool.delete(volume)
 
 
 @pytest.fixture(scope="module")

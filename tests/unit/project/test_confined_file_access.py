@@ -81,6 +81,7 @@ ALLOWED_CALLS = {
     "drivers/storage/snapshot_keys.py: open": "the time zone of the host",
     "drivers/storage/zfs/backups.py: command.run": "datasets, which the kernel reads",
     "drivers/storage/zfs/backups.py: command.running": "a stream whose maker is trusted, which the kernel reads",
+    "drivers/storage/zfs/cli.py: run": "datasets",
     "drivers/storage/zfs/datasets.py: run": "datasets",
     "drivers/storage/zfs/driver.py: _MODULE.read_text": "the version of the kernel's module",
     "drivers/storage/zfs/driver.py: run": "the top of a volume",

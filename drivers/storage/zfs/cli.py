@@ -1,0 +1,53 @@
+"""Run the `zfs` command. Functions take full dataset names, and raise `DriverError` on failure."""
+
+import os
+import re
+
+from lxdnode.drivers.command import retry_while_busy, run
+from lxdnode.drivers.errors import DriverError
+
+NONE = "-"
+"""How `zfs` prints a property that has no value."""
+BUSY = re.compile(r"is busy")
+
+
+async def zfs(*args: str) -> list[list[str]]:
+    """Run `zfs` and return its output as rows of tab-separated fields, or raise `DriverError`."""
+    return [line.split("\t") for line in os.fsdecode(await run("zfs", *args)).splitlines()]
+
+
+async def exists(dataset: str) -> bool:
+    """Return whether a ZFS dataset exists."""
+    try:
+        await zfs("list", "-H", "-o", "name", dataset)
+    except DriverError as error:
+        if "does not exist" in str(error):
+            return False
+        raise
+    return True
+
+
+async def get(dataset: str, *properties: str) -> list[str]:
+    """Return the values of a dataset's properties, with sizes in bytes."""
+    [values] = await zfs("list", "-H", "-p", "-o", ",".join(properties), dataset)
+    return values
+
+
+async def destroy(*args: str) -> None:
+    """Run `zfs destroy`, retrying for a few seconds while the dataset is busy."""
+    await retry_while_busy(lambda: zfs("destroy", *args), BUSY)
+
+
+async def roll_back(*args: str) -> None:
+    """Run `zfs rollback`, retrying for a few seconds while the dataset is busy."""
+    await retry_while_busy(lambda: zfs("rollback", *args), BUSY)
+
+
+async def sync(dataset: str) -> None:
+    """Wait until the usage that ZFS reports for a dataset includes all earlier writes."""
+    await run("zpool", "sync", dataset.partition("/")[0])
+
+
+def dataset_of(snapshot: str) -> str:
+    """Return the dataset that a ZFS snapshot belongs to."""
+    return snapshot.partition("@")[0]

@@ -1,0 +1,45 @@
+"""Correct ZFS quotas that differ from their volume's size, when the daemon starts.
+
+Earlier versions raised the quota of a clone when its origin was deleted, and a crash can leave a quota lifted.
+"""
+
+from collections.abc import Iterator
+
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.storage.base import Volume
+from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.root_volume import root_quota, root_volume
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.state import Node
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.records import POOLS, VOLUMES, to_driver_volume
+
+
+async def repair_quotas(node: Node, pools: Pools) -> None:
+    """Apply the size of each of this member's ZFS volumes that is not known to have it. Failures are logged."""
+    for driver in pools.mounted_drivers():
+        if isinstance(driver, Zfs):
+            with log_recovery_errors(pool=driver.pool):
+                await _repair_pool(node, driver)
+
+
+async def _repair_pool(node: Node, driver: Zfs) -> None:
+    applied = await driver.applied_sizes()
+    for id in [id for id, volume, size in _sizes(node, driver.pool) if size != applied.get(volume, 0)]:
+        with log_recovery_errors(volume=id):
+            async with node.locks.hold_briefly(id):
+                for _id, volume, size in _sizes(node, driver.pool, only=id):  # It may have changed meanwhile.
+                    await driver.set_quota(volume, size, force=True)
+
+
+def _sizes(node: Node, pool: str, only: str = "") -> Iterator[tuple[str, Volume, int]]:
+    """Yield (ID, volume, size in bytes) of this member's containers and custom file system volumes in a pool."""
+    view = node.store.view()
+    for id, container in view.all(CONTAINERS):
+        if only in ("", id) and (container.member, container.pool, container.phase) == (node.member, pool, "created"):
+            yield id, root_volume(container), root_quota(expand(view, id))
+    for id, volume in view.all(VOLUMES, view.get_by_name(POOLS, pool)[0]):
+        is_local = (volume.member, volume.kind, volume.phase) == (node.member, "custom", "created")
+        if only in ("", id) and is_local and not volume.is_block:
+            yield id, to_driver_volume(volume), parse_size(volume.config.get("size", ""))
