@@ -17,6 +17,7 @@ from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.devices.nic.device import NIC
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.process import Process
+from tests.harness.daemons import scaled_timeout
 
 CARDS = [path.parents[1] for path in Path("/sys/class/net").glob("*/device/sriov_totalvfs")]
 pytestmark = [
@@ -27,8 +28,10 @@ HWADDR = "00:16:3e:00:00:51"
 
 
 @pytest.fixture
-def card() -> Iterator[str]:
+def card(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The interface name of a physical function that has no virtual functions enabled."""
+    # An emulated card is slow to create its functions, and a late one takes the name of one that has left.
+    monkeypatch.setattr("lxdnode.drivers.devices.nic.sriov._INTERFACE_TIMEOUT", scaled_timeout(10))
     count = CARDS[0] / "device/sriov_numvfs"
     count.write_text("0")
     yield CARDS[0].name
@@ -43,7 +46,7 @@ def shown() -> dict[str, Any]:
 
 
 @pytest.mark.extension("network_sriov")
-def test_virtual_function_is_configured_and_restored(card: str, tmp_path: Path) -> None:
+def test_virtual_function_is_configured_and_restored(card: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     entry = {"type": "nic", "nictype": "sriov", "parent": card, "name": "inside0", "hwaddr": HWADDR, "vlan": "5"}
     directory = tmp_path / "one"
     directory.mkdir()
@@ -52,6 +55,8 @@ def test_virtual_function_is_configured_and_restored(card: str, tmp_path: Path) 
         (nic,) = NIC.start(DeviceContext("eth0", entry | more, {}, directory))
         assert isinstance(nic, Nic)
         guest = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE)
+        request.addfinalizer(guest.wait)
+        request.addfinalizer(guest.kill)
         assert guest.stdout
         with guest.stdout as output:
             assert output.read(1)

@@ -19,6 +19,7 @@ import msgspec
 from lxdnode.drivers.devices.device import DeviceContext, escape_name
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import netlink
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 
 KIND = "card"
 """File name prefix of an allocated interface's state file."""
@@ -203,6 +204,6 @@ def _read(file: Path) -> int:
 
 
 def _wait(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + _INTERFACE_TIMEOUT
+    end = time.monotonic() + scaled_timeout(_INTERFACE_TIMEOUT)
     while not condition() and time.monotonic() < end:
         time.sleep(0.05)
