@@ -37,6 +37,7 @@ STANDALONE_STEP = 1.0  # Seconds between the steps of an idle leader that has no
 MAX_UNCOMMITTED = 256, SEGMENT_LIMIT // 2  # Maximum uncommitted entries, and bytes, in a leader's log.
 
 RAFT_MESSAGES = ("append_entries", "next_node_idx", "request_vote", "response_vote", "stale")
+_NEED_NO_DURABLE_VOTE = ("next_node_idx", "barrier")
 
 
 class RawNode:
@@ -307,14 +308,20 @@ class RawNode:
         """Send queued Raft messages, but only once the current term and vote are on disk.
 
         Log entries may be sent before they are synced, because only durable entries count toward a commit.
+
+        Responses to AppendEntries and read requests do not wait. They cast no vote, and an entry of the new term, which
+        alone can be committed by counting, is never on disk before the term is. A member with a full or hung disk thus
+        keeps following a new leader, renewing its lease and reporting its state.
         """
-        if not self.journal.vote_is_durable and "fsync_before_vote" not in self._disabled_checks:
-            if self.disk_full or len(self._outbox) > 1000:
-                self._outbox.clear()  # This may take long, and all messages are resent anyway.
-            return
-        outbox, self._outbox = self._outbox, []
-        for member in self.removals.take_removal_notices():
-            outbox.append((member, {"type": "removed", "term": self.core.term}))
+        outbox = self._outbox
+        self._outbox = []
+        if self.journal.vote_is_durable or "fsync_before_vote" in self._disabled_checks:
+            for member in self.removals.take_removal_notices():
+                outbox.append((member, {"type": "removed", "term": self.core.term}))
+        else:
+            if not self.disk_full and len(outbox) <= 1000:  # Otherwise this may take long, and all are resent anyway.
+                self._outbox = [(to, message) for to, message in outbox if message["type"] not in _NEED_NO_DURABLE_VOTE]
+            outbox = [(to, message) for to, message in outbox if message["type"] in _NEED_NO_DURABLE_VOTE]
         for member, message in outbox:
             if member in self.connected:
                 self._deliver(member, message)

@@ -48,6 +48,20 @@ def test_leader_with_full_disk_transfers_to_capable_member(place: int) -> None:
     assert world.leader() not in (leader, others[place])
 
 
+def test_member_that_cannot_store_the_new_term_still_reads_and_reports() -> None:
+    world = Simulation(seed=1)
+    full = world.bootstrap_with_leader(3)
+    other = next(member for member in world.members.values() if member is not full)
+    full.disk.full = True
+    world.commit(other.number, increment_counter(other.running.state, other.number, "change"), 10)
+    assert world.run(10, lambda: world.leader() not in (None, full))
+    assert not full.running.journal.vote_is_durable
+    confirmed: list[bool] = []
+    full.running.reads.begin(lambda: confirmed.append(True))
+    full.running.liveness.report = b"full"
+    assert world.run(2, lambda: bool(confirmed) and other.running.liveness.reports.get(full.number) == b"full")
+
+
 def test_leader_with_hung_disk_is_replaced() -> None:
     """A hung disk may report no error for hours, and the member's memory use must stay bounded meanwhile."""
     world = Simulation(seed=3)
