@@ -533,14 +533,18 @@ async def find_local_container(request: ApiRequest) -> Expanded:
 
     Raises:
         OnOtherMember: The container is on another member, to which the request is then forwarded.
-        Unavailable: This member's database has not caught up with its host's state.
+        Unavailable: This member's database has not caught up with its host's state, or its start is blocked.
     """
     view: View = await request.view()
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     if instance.container.member != request.node.member:
         raise OnOtherMember(instance.container.member)
     request.node.watermark.check()
-    return instance
+    runner = request.services.containers.runner
+    if runner.discovered.is_set():
+        return instance
+    await runner.wait_until_discovered()
+    return expand(request.node.store.view(), instance.id)
 
 
 def _live_state(request: ApiRequest, members: Iterable[int]) -> LiveState:

@@ -18,7 +18,7 @@ from lxdnode.drivers.linux import usage
 from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.drivers.linux.timeouts import scaled_timeout
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances.records import (
     STATUS_CODES,
     STOPPED,
@@ -136,6 +136,7 @@ async def local_states(node: Node, runner: Runner, project: str | None) -> State
 
 async def _read_states(runner: Runner, view: View, ids: list[str]) -> States:
     """Return the states of local containers, omitting any that exit or time out while being read."""
+    await runner.wait_until_discovered()
     host_interfaces = await trio.to_thread.run_sync(interface_names)
     running = (live for live in map(runner.live, ids) if live and live.running.alive)
     usages = await run_until_blocked({live: partial(_read_usage, runner, live) for live in running}, _SLOT_TIMEOUT)
@@ -205,5 +206,6 @@ async def states_by_member(
             nursery.start_soon(query, number)
         if node.member in members:
             local = [id for id, container in containers.items() if container.member == node.member]
-            by_member[node.member] = await _read_states(runner, view, local)
+            with suppress(Unavailable):  # Like those of an offline member, their state is unknown.
+                by_member[node.member] = await _read_states(runner, view, local)
     return by_member

@@ -115,7 +115,7 @@ class Metrics:
         samples.add("lxd_node_ready", not unready_reason(node))
         samples.add_histogram("lxd_node_event_loop_lag_seconds", node.log.loop_lag)
         states = Counter(map(self._runner.state, local_containers(node.log)))
-        for state in (RUNNING, FROZEN, STOPPED):
+        for state in (RUNNING, FROZEN, STOPPED) if self._runner.discovered.is_set() else ():
             samples.add("lxd_node_instances", states[state], state.lower())
         samples.add("lxd_node_operations_running", sum(not operation.is_final for operation in node.operations.all()))
         for status in (SUCCESS, FAILURE, CANCELLED):

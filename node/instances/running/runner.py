@@ -23,7 +23,7 @@ from lxdnode.drivers.linux.cgroup import Setting, detect
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.node.auth.identity import current_requestor
-from lxdnode.node.errors import error_message, first_exception, is_internal_error
+from lxdnode.node.errors import Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import unsupported_keys, volatile
 from lxdnode.node.instances.driver import InstanceDriver, StartSpec
@@ -51,6 +51,8 @@ ContainerCallback = Callable[[str, ContainerHandle], Awaitable[None]]
 """Callback that takes the ID and handle of a container that is running or has just exited."""
 _MAX_CONCURRENT_UPDATES, _SLOT_TIMEOUT = 4, 0.5
 """Maximum number of concurrent updates, and the seconds after which a slow update stops counting towards that limit."""
+_DISCOVERY_TIMEOUT = 90.0
+"""Seconds that a request waits for a starting daemon, which may be blocked by a pool that does not mount."""
 
 
 class LiveUpdate:
@@ -177,6 +179,20 @@ class Runner:
             task_status.started()
             nursery.start_soon(self.driver.maintain, self._live)
             await self._device_watcher.run()
+
+    async def wait_until_discovered(self) -> None:
+        """Wait until it is known which containers are running. Before that, all of them would appear to be stopped.
+
+        Raises:
+            Unavailable: The daemon's start is blocked.
+        """
+        if self.discovered.is_set():
+            return
+        self._node.watermark.check()
+        with trio.move_on_after(_DISCOVERY_TIMEOUT):
+            await self.discovered.wait()
+            return
+        raise Unavailable('This member is still starting and has not found its containers yet. Run "lxd-node doctor"')
 
     @property
     def host(self) -> instance_db.Host:

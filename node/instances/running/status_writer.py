@@ -107,6 +107,7 @@ class StatusWriter:
         self._node = node
         self._state = state
         self._pending = dict(node.local_state.all(UNREPORTED, StatusReport))
+        self._is_resumed = False
         self._nursery: trio.Nursery
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -119,6 +120,7 @@ class StatusWriter:
         Args:
             stopped: IDs of the containers that stopped while the daemon was down.
         """
+        self._is_resumed = True
         for id in self._pending:
             self._nursery.start_soon(self._retry, id)
         # Check every container: its start may be missing from the database too.
@@ -299,7 +301,7 @@ class StatusWriter:
 
     def pending_states(self) -> dict[str, str]:
         """Return the actual state, by ID, of each container whose status is not yet in the database."""
-        return {id: self._state(id) for id in self._pending}
+        return {id: self._state(id) if self._is_resumed else report.state for id, report in self._pending.items()}
 
     def pending_stateful(self) -> dict[str, bool]:
         """Return, by container ID, the `stateful` flags that are still waiting to be written to the database."""
