@@ -363,6 +363,7 @@ def _host_followers(parts: Services) -> tuple[RaftTask, ...]:
     return (
         ReconcileLoop([reconciler for resource in resources for reconciler in resource.reconcilers()]).run,
         partial(parts.storage.usage_monitor.watch, parts.node.ready),
+        parts.storage.health.run,
         parts.updates.run,
         parts.image_replicator.run,
         parts.storage.finalize_abandoned,

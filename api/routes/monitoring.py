@@ -54,7 +54,9 @@ async def show_health(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/readyz", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False)
 async def show_readiness(request: ApiRequest) -> Response:
     """Check that this member can accept changes: 200 if so, otherwise 503 with the reason."""
-    return _probe_response("shutting down" if request.is_shutting_down else unready_reason(request.node))
+    if request.is_shutting_down:
+        return _probe_response("shutting down")
+    return _probe_response(unready_reason(request.node, request.services.storage))
 
 
 def _probe_response(problem: str) -> Response:

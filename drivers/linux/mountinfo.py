@@ -68,3 +68,13 @@ def _mounted_source(path: Path) -> Path | None:
         if resolved.is_relative_to(point) and len(point.parts) >= best:
             best, best_mount = len(point.parts), source
     return best_mount
+
+
+def writability() -> dict[str, bool]:
+    """Return for each mount point whether it is writable. Unlike statvfs, this neither hangs nor keeps a mount busy."""
+    writable = {}
+    for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).split("\n")[:-1]:
+        fields = line.split(" ")
+        options = f"{fields[5]},{fields[-1]}".split(",")
+        writable[str(_unescape(fields[4]))] = {"ro", "emergency_ro", "shutdown"}.isdisjoint(options)
+    return writable

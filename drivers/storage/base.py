@@ -15,6 +15,7 @@ from typing import ClassVar, Protocol, Self
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.usage import Gauge, of_file_system
@@ -278,7 +279,18 @@ class Driver(ABC):
 
     async def describe_failure(self) -> str:
         """Return a warning if the kernel has disabled the pool after an error, or "" if the pool is healthy."""
-        return ""
+        if not await trio.to_thread.run_sync(self._has_become_read_only):
+            return ""
+        return (
+            f'Storage pool "{self.pool}" has become read-only, probably because its disk is full or failing. '
+            f'Fix the cause, then reboot the host, or run "lxd-node shutdown" and '
+            f'"umount --recursive {self.mount_point}" and start the daemon again'
+        )
+
+    def _has_become_read_only(self) -> bool:
+        writable = mountinfo.writability()
+        path = self.mount_point.resolve()
+        return not next((writable[str(point)] for point in (path, *path.parents) if str(point) in writable), True)
 
     async def reenable_quotas(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
         """Re-enable volume quotas that the kernel has dropped, or could not enforce in full. Called periodically."""

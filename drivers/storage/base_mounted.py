@@ -17,6 +17,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Driver, Freezer, ImageContent, Kind, Volume, restrict_to_root
@@ -124,6 +125,12 @@ class MountingDriver(Driver):
     @property
     def is_mounted(self) -> bool:
         return self.mount_point.is_mount()
+
+    def _has_become_read_only(self) -> bool:
+        """Return whether the volumes of all containers are read-only. A fault of only some is not the pool's."""
+        prefix = f"{self.mount_point.resolve() / DIRECTORIES[Kind.CONTAINER][0]}/"
+        states = {is_writable for point, is_writable in mountinfo.writability().items() if point.startswith(prefix)}
+        return states == {False}
 
     async def unmount(self) -> None:
         if self.is_mounted:

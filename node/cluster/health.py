@@ -11,6 +11,7 @@ import trio
 
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
+from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.store.tables import View
 from lxdnode.raft.node import RaftNode
 
@@ -21,7 +22,7 @@ POLL_INTERVAL = 1.0
 """Seconds between checks. Neither missed heartbeats nor clock drift produce an event."""
 
 
-def unready_reason(node: Node) -> str:
+def unready_reason(node: Node, storage: Storage) -> str:
     """Return why this member cannot accept changes, or "" if it can. Untrusted clients get to see the text."""
     status = node.log.status()
     problems = {
@@ -31,6 +32,7 @@ def unready_reason(node: Node) -> str:
         "no quorum": not status.has_quorum,
         "disk full": status.disk_full,
         "starting": not node.ready.is_set(),
+        "storage pool failed": bool(storage.health.failures),
     }
     return next((reason for reason, applies in problems.items() if applies), "")
 

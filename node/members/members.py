@@ -37,6 +37,8 @@ class Members:
         self._is_stopping = False
         self.lacks_lease = False
         """Whether this member has protected containers, and has failed to renew their lease for a few seconds."""
+        self.own_failed_pools: tuple[str, ...] = ()
+        """Names of the pools on which this member cannot run containers."""
 
     async def send_reports(self, raft: RaftNode) -> None:
         """Keep the report that is sent with this member's heartbeats current, until cancelled."""
@@ -46,13 +48,23 @@ class Members:
             change = abs(memory.memory_available - reported.memory_available)
             if memory.memory_total != reported.memory_total or change > memory.memory_total * _MEMORY_TOLERANCE:
                 reported = memory
-            raft.report(local_report(reported, stopping=self._is_stopping, lacks_lease=self.lacks_lease))
+            raft.report(local_report(reported, self._own_flags()))
             await trio.sleep(_REPORT_INTERVAL)
 
     def announce_shutdown(self) -> None:
         """Tell the other members that this one is shutting down, so that the leader replaces it as a voter."""
         self._is_stopping = True
-        self._store.log.report(local_report(stopping=True))
+        self._store.log.report(local_report(flags=self._own_flags()))
+
+    def _own_flags(self) -> "_Flags":
+        return _Flags(self._is_stopping, self.lacks_lease, self.own_failed_pools)
+
+    def failed_pools(self, member: int) -> tuple[str, ...]:
+        """Return the names of the pools that a member last reported as failed."""
+        if member == self._store.member:
+            return self.own_failed_pools
+        report = self._store.log.reports().get(member)
+        return _flags_decoder.decode(report).failed_pools if report else ()
 
     def without_lease(self) -> set[int]:
         """Return the IDs of the members that report `lacks_lease`, for example because their disk is full."""
@@ -147,6 +159,7 @@ class Memory(msgspec.Struct, frozen=True):
 class _Flags(msgspec.Struct, frozen=True):
     stopping: bool = False
     lacks_lease: bool = False
+    failed_pools: tuple[str, ...] = ()
 
 
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)
@@ -158,9 +171,9 @@ def _read_memory() -> Memory:
     return Memory(host_memory.usable(), host_memory.available())
 
 
-def local_report(memory: Memory | None = None, *, stopping: bool = False, lacks_lease: bool = False) -> bytes:
+def local_report(memory: Memory | None = None, flags: _Flags | None = None) -> bytes:
     """Return what this member sends with its heartbeats: its version, its memory and the given flags."""
-    parts = DaemonVersion(VERSION, SCHEMA_VERSION), memory or _read_memory(), _Flags(stopping, lacks_lease)
+    parts = DaemonVersion(VERSION, SCHEMA_VERSION), memory or _read_memory(), flags or _Flags()
     return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})
 
 

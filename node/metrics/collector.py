@@ -24,7 +24,7 @@ from lxdnode.node.metrics import instances
 from lxdnode.node.metrics.exposition import Samples
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
 from lxdnode.node.state import Node
-from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.version import VERSION
 from lxdnode.raft.histogram import Histogram
@@ -38,10 +38,10 @@ _FINGERPRINT_DIGITS = 12
 class Metrics:
     """Counts API requests and collects all metrics on demand."""
 
-    def __init__(self, node: Node, runner: Runner, pools: Pools) -> None:
+    def __init__(self, node: Node, runner: Runner, storage: Storage) -> None:
         self._node = node
         self._runner = runner
-        self._pools = pools
+        self._storage = storage
         self._requests = Counter[tuple[str, str, int]]()
         self._durations = defaultdict[str, Histogram](Histogram)
         self._lock = trio.Lock()
@@ -97,7 +97,9 @@ class Metrics:
     async def _add_pool(self, samples: Samples, name: str) -> None:
         try:
             with trio.fail_after(scaled_timeout(_POOL_TIMEOUT)):
-                driver = self._pools.driver(name)
+                driver = self._storage.driver(name)
+                if failure := await driver.describe_failure():
+                    raise DriverError(failure)
                 resources, gauges = await driver.resources(), await driver.gauges()
         except (trio.TooSlowError, DriverError, NodeError, OSError) as error:
             logger.info("failed to read storage pool usage", pool=name, error=str(error) or "timeout")
@@ -112,7 +114,7 @@ class Metrics:
     def _add_daemon(self, samples: Samples) -> None:
         node, view = self._node, self._node.store.view()
         samples.add("lxd_node_info", 1, member_db.name_of(view, node.member), VERSION)
-        samples.add("lxd_node_ready", not unready_reason(node))
+        samples.add("lxd_node_ready", not unready_reason(node, self._storage))
         samples.add_histogram("lxd_node_event_loop_lag_seconds", node.log.loop_lag)
         states = Counter(map(self._runner.state, local_containers(node.log)))
         for state in (RUNNING, FROZEN, STOPPED) if self._runner.discovered.is_set() else ():

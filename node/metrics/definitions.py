@@ -111,7 +111,7 @@ MEMBER_METRICS = (
     ),
     Metric("lxd_node_operations_running", "gauge", (), "Operations in progress."),
     Metric("lxd_node_operations_total", "counter", ("status",), "Finished operations: success, failure or cancelled."),
-    Metric("lxd_node_storage_pool_up", "gauge", ("pool",), "1 if a pool is mounted here and reports its usage."),
+    Metric("lxd_node_storage_pool_up", "gauge", ("pool",), "1 if a pool is mounted, writable and responsive here."),
     Metric("lxd_node_storage_pool_size_bytes", "gauge", ("pool",), "Size of a pool."),
     Metric("lxd_node_storage_pool_used_bytes", "gauge", ("pool",), "Used space of a pool."),
     Metric(

@@ -40,7 +40,7 @@ def _threshold(value: str) -> None:
 
 
 @accepts("integer")
-def _days(value: str) -> None:
+def _not_negative(value: str) -> None:
     _integer(value)
     if value and int(value) < 0:
         raise ValueError("value must not be negative")
@@ -55,6 +55,8 @@ def _minutes(value: str) -> None:
 
 LOGIN_EXPIRY = "core.ui_login_hours"
 HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watchdog_device"
+HEALING_BOOT_GRACE = "cluster.healing_boot_grace"
+HEALING_RESTART_GRACE = "cluster.healing_restart_grace"
 MIN_HEALING_THRESHOLD = 5
 
 
@@ -224,6 +226,22 @@ SERVER_KEYS = Table(
             doc="Seconds after which a login expires",
         ),
         Key(
+            HEALING_BOOT_GRACE,
+            _not_negative,
+            "300",
+            live=True,
+            extension="cluster_healing",
+            doc="Seconds after a cold start for which a late member or pool is awaited before its replicas take over",
+        ),
+        Key(
+            HEALING_RESTART_GRACE,
+            _not_negative,
+            "120",
+            live=True,
+            extension="cluster_healing",
+            doc="Seconds for which protected containers keep running while their daemon is restarted or upgraded",
+        ),
+        Key(
             HEALING_THRESHOLD,
             _healing_threshold,
             "0",
@@ -231,7 +249,9 @@ SERVER_KEYS = Table(
             extension="cluster_healing",
             doc="Seconds without quorum after which a member's protected containers are killed and fail over; 0 is off",
         ),
-        Key("cluster.history_days", _days, "30", live=True, doc="Days for which changes are kept in the history"),
+        Key(
+            "cluster.history_days", _not_negative, "30", live=True, doc="Days for which changes are kept in the history"
+        ),
         Key(
             "cluster.https_address",
             _own_address,
@@ -469,6 +489,8 @@ METRICS_AUTHENTICATION = "core.metrics_authentication"
 EXTRA_KEYS = frozenset(
     {
         "cluster.max_standby",
+        HEALING_BOOT_GRACE,
+        HEALING_RESTART_GRACE,
         HEALING_THRESHOLD,
         LOGIN_EXPIRY,
         IMAGE_COPIES,

@@ -28,6 +28,7 @@ from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, container_volumes
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer, TransferSpec
+from lxdnode.node.storage.pool_health import PoolHealth
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.storage.shared_pools import SharedPools
@@ -118,6 +119,7 @@ class Storage(Pools):
         self.copies = VolumeCopies(node, self, self.volumes)
         self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
         self.usage_monitor = UsageMonitor(self.mounted_drivers)
+        self.health = PoolHealth(node, self)
         self.shared = SharedPools(node, self)
         self._image_volumes = ImageVolumes(node, self, images, self.volumes)
         self.snapshots = SnapshotVolumes(node, self)

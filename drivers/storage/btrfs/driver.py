@@ -251,16 +251,8 @@ class Btrfs(Dir, StreamingDriver):
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)
 
-    async def describe_failure(self) -> str:
-        if self._is_in_directory or "ro" in self.config.get("btrfs.mount_options", "").split(","):
-            return ""
-        if not (await trio.to_thread.run_sync(os.statvfs, self.mount_point)).f_flag & os.ST_RDONLY:
-            return ""
-        return (
-            f'Storage pool "{self.pool}" has become read-only, probably because its disk is full or failing. '
-            f'Fix the cause, then run "lxd-node shutdown" and "umount {self.mount_point}" and start the '
-            "daemon again, or reboot the host"
-        )
+    def _has_become_read_only(self) -> bool:
+        return "ro" not in self.config.get("btrfs.mount_options", "").split(",") and super()._has_become_read_only()
 
     async def reenable_quotas(self) -> None:
         await trio.to_thread.run_sync(quotas.resume, self.mount_point)

@@ -12,6 +12,7 @@ import trio
 from lxdnode.drivers.command import retry_while_busy, run
 from lxdnode.drivers.config import is_false, is_true, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, RestoreRefused
+from lxdnode.drivers.hardware import sysfs
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Freezer, Kind, Resources, StreamingDriver, Volume
@@ -94,6 +95,16 @@ class Zfs(RecoverableDriver, StreamingDriver):
 
     async def grow(self) -> None:
         await self._backing.grow()
+
+    async def describe_failure(self) -> str:
+        zpool = self._backing.dataset.partition("/")[0]
+        # The zpool and zfs commands can hang on a suspended zpool.
+        state = await trio.to_thread.run_sync(sysfs.text, Path("/proc/spl/kstat/zfs", zpool, "state"))
+        if state in ("SUSPENDED", "FAULTED", "UNAVAIL"):
+            return (
+                f'The zpool of storage pool "{self.pool}" is {state}. Repair its disks, then run "zpool clear {zpool}"'
+            )
+        return await super().describe_failure()
 
     async def resources(self) -> Resources:
         used, available = await get(self._backing.dataset, "used", "available")
