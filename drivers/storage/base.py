@@ -287,6 +287,10 @@ class Driver(ABC):
             f'"umount --recursive {self.mount_point}" and start the daemon again'
         )
 
+    async def is_readable(self) -> bool:
+        """Return False if reading from the pool is known to hang."""
+        return True
+
     def _has_become_read_only(self) -> bool:
         writable = mountinfo.writability()
         path = self.mount_point.resolve()

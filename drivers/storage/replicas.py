@@ -6,6 +6,8 @@ incremental stream.
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 
 from lxdnode.drivers.storage.base import Volume
 
@@ -44,6 +46,10 @@ class Replicas(ABC):
     @abstractmethod
     async def promote(self, set_name: str, name: str, volume: Volume) -> None:
         """Create a writable volume from a received copy. After a crash, delete the volume and repeat the call."""
+
+    @abstractmethod
+    def opened(self, set_name: str, name: str) -> AbstractAsyncContextManager[Path]:
+        """Yield the path of the files of a copy that has been sent. The next `prune` deletes what this creates."""
 
     @abstractmethod
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:

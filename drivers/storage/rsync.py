@@ -144,6 +144,30 @@ async def receive(
         await _relay(process, process.stdin, process.stdout, connection)
 
 
+async def is_identical(tree: Path, other: Path, ignored: Collection[str] = ()) -> bool:
+    """Return whether two trees have the same files, contents and attributes, apart from the times of directories.
+
+    Args:
+        ignored: Names in the top directory that may differ.
+
+    Raises:
+        DriverError: A tree cannot be read.
+    """
+    dry_run = ("rsync", "-aHAXni", "--omit-dir-times", "--numeric-ids", "--delete", EXACT_TIMES)
+    for options in ((), ("--checksum",)):  # Most differences show without reading any contents.
+        argv = (*dry_run, *options, *(f"--exclude=/{name}" for name in ignored), "/tree/", "/other/")
+        differs = False
+        async with sandbox.running(
+            *argv, name=f"comparing {tree}", reads={"/tree": tree, "/other": other}, stdout=subprocess.PIPE
+        ) as process:
+            assert process.stdout is not None
+            async for _changes in process.stdout:
+                differs = True
+        if differs:
+            return False
+    return True
+
+
 @cache
 def _help() -> str:
     try:

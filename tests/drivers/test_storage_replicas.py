@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import rsync
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.registry import find, replicas_of
@@ -100,5 +101,29 @@ async def test_unrelated_parent_leads_to_a_complete_stream(pools: list[Driver]) 
         await transfer(pools, volume, name, parent)
     await replicas(there).promote("in", "b", C2)
     assert [file.name for file in there.path(C2).iterdir()] == ["b"]
+    await replicas(here).prune("out")
+    assert not await replicas(here).sets()
+
+
+async def test_sent_copy_shows_whether_its_volume_has_diverged(pools: list[Driver]) -> None:
+    here = pools[0]
+    path = await here.create_volume(C1)
+    if here.capabilities.subvolumes:
+        subvolumes.create(path / "nested")
+    note = path / "nested/note"
+    note.parent.mkdir(exist_ok=True)
+    note.write_text("one")
+    times = note.stat()
+    await transfer(pools, C1, "a", "")
+    (path / "ignored").touch()
+    async with replicas(here).opened("out", "a") as copy:
+        assert await rsync.is_identical(path, copy, ["ignored"])
+        assert not await rsync.is_identical(path, copy)
+        note.write_text("two")
+        os.utime(note, ns=(times.st_atime_ns, times.st_mtime_ns))
+        assert not await rsync.is_identical(path, copy, ["ignored"])
+        note.unlink()
+        assert not await rsync.is_identical(path, copy, ["ignored"])
+    await here.delete_volume(C1)
     await replicas(here).prune("out")
     assert not await replicas(here).sets()

@@ -5,12 +5,14 @@ parent there. Each copy is a directory in it, with the volume's subvolume and it
 """
 
 import json
+import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs import nesting, staging, streams, subvolumes
@@ -21,7 +23,7 @@ _PREFIX = ".replica-"
 _TOP = "0"
 """Name of the volume's own subvolume in a copy."""
 _LAYOUT = "nested.json"
-"""The list of a received copy's nested subvolumes. It is written last, and so marks the copy as complete."""
+"""The list of a copy's nested subvolumes. The receiver writes it last, and so marks the copy as complete."""
 
 
 class BtrfsReplicas(Replicas):
@@ -51,6 +53,7 @@ class BtrfsReplicas(Replicas):
         area = self._area(set_name)
         copy, base = area.path / name / _TOP, area.path / parent / _TOP if parent else None
         layout = await area.split([copy], lambda _layout: True)
+        await trio.Path(area.path, name, _LAYOUT).write_text(json.dumps(layout[0]))
         yield streams.encode_layout(layout)
         for path, parent_path in await trio.to_thread.run_sync(staging.prepare_for_send, [copy], [base], layout):
             async with aclosing(streams.send(path, parent_path)) as blocks:
@@ -73,6 +76,15 @@ class BtrfsReplicas(Replicas):
         path = await self._pool.copy_volume(area.volume(Path(name, _TOP)), volume)
         parts = {subvolume: staging.extracted_path(area.path / name / _TOP, subvolume) for subvolume in nested}
         await trio.to_thread.run_sync(nesting.insert_nested, path, parts)
+
+    @asynccontextmanager
+    async def opened(self, set_name: str, name: str) -> AsyncIterator[Path]:
+        clone = self._area(set_name).volume(Path(uuid.uuid4().hex, _TOP))
+        try:
+            await self.promote(set_name, name, clone)
+        except json.JSONDecodeError:  # The sender does not sync the list.
+            raise DriverError(f'The copy "{name}" was left incomplete by a crash') from None
+        yield self._pool.path(clone)
 
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
         area = self._area(set_name)

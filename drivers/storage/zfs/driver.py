@@ -96,15 +96,15 @@ class Zfs(RecoverableDriver, StreamingDriver):
     async def grow(self) -> None:
         await self._backing.grow()
 
-    async def describe_failure(self) -> str:
-        zpool = self._backing.dataset.partition("/")[0]
+    async def is_readable(self) -> bool:
         # The zpool and zfs commands can hang on a suspended zpool.
-        state = await trio.to_thread.run_sync(sysfs.text, Path("/proc/spl/kstat/zfs", zpool, "state"))
-        if state in ("SUSPENDED", "FAULTED", "UNAVAIL"):
-            return (
-                f'The zpool of storage pool "{self.pool}" is {state}. Repair its disks, then run "zpool clear {zpool}"'
-            )
-        return await super().describe_failure()
+        state = Path("/proc/spl/kstat/zfs", self._backing.dataset.partition("/")[0], "state")
+        return await trio.to_thread.run_sync(sysfs.text, state) not in ("SUSPENDED", "FAULTED", "UNAVAIL")
+
+    async def describe_failure(self) -> str:
+        if await self.is_readable():
+            return await super().describe_failure()
+        return f'Storage pool "{self.pool}" is suspended after I/O errors. Repair its disks, then run "zpool clear"'
 
     async def resources(self) -> Resources:
         used, available = await get(self._backing.dataset, "used", "available")

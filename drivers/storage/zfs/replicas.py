@@ -7,7 +7,10 @@ found by their name alone, because deleting a dataset moves them to its clones.
 
 import re
 import subprocess
+import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -83,6 +86,17 @@ class ZfsReplicas(Replicas):
         if not volume.kind.is_snapshot:  # Otherwise the replicated data would not count towards its quota.
             await datasets.promote(dataset_name(volume), lambda path: bool(_DATASET.search(path)))
         await self._pool.activate(volume)
+
+    @asynccontextmanager
+    async def opened(self, set_name: str, name: str) -> AsyncIterator[Path]:
+        clone = _holder(set_name, uuid.uuid4().hex)
+        await zfs("clone", await self._snapshot(set_name, name), self._datasets.path(dataset_name(clone)))
+        try:
+            await self._pool.activate(clone)
+            async with self._pool.mounted(clone) as path:
+                yield path
+        finally:
+            await self._pool.delete_volume(clone)  # Deleting the volume would otherwise move its data to the clone.
 
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
         for own, name in await self._received():
