@@ -320,7 +320,7 @@ class _Daemon:
             await parts.networks.shut_down()
             await parts.storage.shut_down()
         else:
-            await parts.containers.runner.lease.extend_for_restart()
+            await parts.containers.failover.prepare_restart()
         await parts.node.log.transfer_leadership()
         await server.drain(DRAIN_TIMEOUT)
 

@@ -1,5 +1,6 @@
-"""The endpoints for the failover status of containers and for their replication."""
+"""The endpoints for the failover of containers, its status, and their replication."""
 
+import msgspec
 from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
@@ -7,8 +8,11 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.types.instances import FailoverPost
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.failover import status
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.failover import handover, status
+from lxdnode.node.instances.failover.records import Handover, VolumeRef
 from lxdnode.node.instances.failover.replication import ReplicaRequest
 from lxdnode.node.instances.failover.status import FailoverStatus
 
@@ -39,6 +43,47 @@ async def replicate(request: ApiRequest) -> Response:
     return start_operation(
         request, "Replicating instance", container.name, lambda _op: failover.replicate(container.id)
     )
+
+
+@blueprint.api_route(
+    "POST",
+    "/1.0/instances/<name>/failover",
+    permission=Permission.ADMIN,
+    extension="cluster_healing",
+    body=FailoverPost,
+)
+async def fail_over(request: ApiRequest) -> Response:
+    """Fail over a protected container now. It starts elsewhere once its member has killed it or lost its lease."""
+    node = request.node
+    name = request.arguments["name"]
+    id = instance_db.find(await request.view(), request.project, name)
+    body = await request.json(FailoverPost)
+    planned = handover.plan(node, id, "an administrator asked for it", accepts_loss=body.accept_loss)
+    await handover.request(node, id, planned, request.caller.author)
+    return start_operation(
+        request, "Failing over instance", name, lambda _op: handover.wait_until_done(node, id, planned)
+    )
+
+
+@blueprint.api_route(
+    "POST", "/internal/containers/<id>/release", permission=Permission.ADMIN, long_running=True, body=Handover
+)
+async def release(request: ApiRequest) -> Response:
+    """Stop a container for the calling member, which takes it over. Responds when it can no longer run here."""
+    if request.caller.member is None:
+        raise Forbidden()
+    releases = request.services.containers.failover.releases
+    return sync(await releases.release(request.arguments["id"], await request.json(Handover)))
+
+
+@blueprint.api_route("GET", "/internal/containers/<id>/diverged", permission=Permission.ADMIN, websocket=True)
+async def send_diverged(request: ApiRequest) -> None:
+    """Send a volume by rsync to the member that has taken over its container. The query has the volume's fields."""
+    if request.caller.member is None:
+        raise Forbidden()
+    volume = msgspec.convert(dict(request.query), VolumeRef)
+    await request.socket.accept()
+    await request.services.containers.failover.diverged.send(request.arguments["id"], volume, request.socket)
 
 
 @blueprint.api_route(

@@ -228,3 +228,9 @@ class State(msgspec.Struct):
     processes: int
     cpu: dict[str, int]
     failover: FailoverStatus | msgspec.UnsetType = msgspec.UNSET
+
+
+class FailoverPost(msgspec.Struct):
+    """Request to fail over a container. With `accept_loss`, it goes ahead even if the replica cannot be updated."""
+
+    accept_loss: bool = False

@@ -82,6 +82,11 @@ class Fence:
         self._write(file := self.directory / ARMED / id, cgroup)
         return file
 
+    def kill(self, id: str, cgroup: str) -> None:
+        """Have one container fenced in the next pass, as if the deadline had passed."""
+        self._write(self.directory / FENCED / id, cgroup)
+        (self.directory / ARMED / id).unlink(missing_ok=True)
+
     def disarm(self, id: str) -> None:
         """Forget a container, whether it is armed or fenced."""
         for name in (ARMED, FENCED):

@@ -214,8 +214,9 @@ def leave(directory: str | None) -> None:
     """Convert this server to a standalone server after it was removed from its cluster or left out of a recovery.
 
     Its containers and volumes are kept, and containers set to autostart are started. A container that was recreated in
-    the cluster in the meantime then exists twice. If this server's database lacks its latest changes, only the data is
-    kept; recover it with `lxd-node adopt`.
+    the cluster in the meantime then exists twice. Those that may have failed over stay stopped, and get
+    boot.autostart=false. If this server's database lacks its latest changes, only the data is kept; recover it with
+    `lxd-node adopt`.
     """
     with progress("leaving"):
         Client(state_directory(directory)).request("PUT", "/1.0/cluster", {"enabled": False})

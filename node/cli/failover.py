@@ -1,10 +1,12 @@
 """The `lxd-node failover` commands."""
 
+from datetime import datetime
+from functools import partial
 from urllib.parse import quote
 
 import click
 
-from lxdnode.node.cli.client import Client, state_directory
+from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, progress, show
 
@@ -13,7 +15,7 @@ _COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "
 
 @click.group()
 def failover() -> None:
-    """Inspect the containers that restart on another member when theirs fails."""
+    """Manage the containers that restart on another member when theirs fails."""
 
 
 @failover.command("list")
@@ -30,6 +32,67 @@ def list_containers(directory: str | None, style: str) -> None:
 @click.argument("name")
 def replicate(directory: str | None, project: str, name: str) -> None:
     """Update the replica of the container NAME now, and wait until it is complete."""
-    path = f"/1.0/instances/{quote(name, safe='')}/replica?project={quote(project, safe='')}"
     with progress("replicating"):
-        Client(state_directory(directory)).request("POST", path)
+        Client(state_directory(directory)).request("POST", _url(project, name, "replica"))
+
+
+@failover.command()
+@directory_option
+@click.option("--project", default="default", help="The container's project.")
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@click.argument("name")
+def force(directory: str | None, project: str, yes: bool, name: str) -> None:
+    """Fail over the container NAME now, after showing how much could be lost.
+
+    It starts on another member once its own has confirmed that it is stopped, or that member's lease has expired.
+    """
+    client = Client(state_directory(directory))
+    statuses = client.request("GET", "/1.0/cluster/failover")
+    status = next((one for one in statuses if (one["project"], one["name"]) == (project, name)), None)
+    if status is None:
+        raise ApiError(f'Project "{project}" has no container "{name}" with cluster.failover=true')
+    if status["replica_taken_at"]:
+        taken_at = datetime.fromisoformat(status["replica_taken_at"])
+        click.echo(
+            f"The replica on {status['standby']} is from {taken_at:%F %T} UTC. "
+            f"Unless {status['location']} can still send them, the writes of the last {status['replica_age']} seconds "
+            "will be missing. They then stay on that member as diverged data."
+        )
+    if not yes:
+        click.confirm(f"Stop {name} on {status['location']}, and start it on another member?", abort=True)
+    with progress(f"waiting until {name} has certainly stopped, and failing over"):
+        client.request("POST", _url(project, name, "failover"), {"accept_loss": True})
+    status = client.request("GET", _url(project, name, "state"))["failover"]
+    data = "the replica's data" if status["last_failover"]["lost_since"] else "all of its data"
+    click.echo(f"{name} is now on {status['location']}, with {data}")
+
+
+@failover.command()
+@directory_option
+def drain(directory: str | None) -> None:
+    """Move this member's running protected containers to other members, with all of their data.
+
+    Each is shut down, replicated and started again. One that cannot be moved without a loss keeps running here.
+    "systemctl stop lxd-node" does this first.
+    """
+    client = Client(state_directory(directory))
+    server = client.request("GET", "/1.0")
+    if not int(server["config"].get("cluster.healing_threshold") or 0):
+        return
+    errors = []
+    for status in client.request("GET", "/1.0/cluster/failover"):
+        url = partial(_url, status["project"], status["name"])
+        try:
+            is_own = status["location"] == server["environment"]["server_name"]
+            if is_own and client.request("GET", url("state"))["status"] != "Stopped":
+                with progress(f"moving {status['name']}"):
+                    client.request("POST", url("failover"), {})
+                click.echo(f"Moved {status['name']} of project {status['project']}")
+        except ApiError as error:
+            errors.append(str(error))
+    if errors:
+        raise ApiError(". ".join(errors))
+
+
+def _url(project: str, name: str, resource: str) -> str:
+    return f"/1.0/instances/{quote(name, safe='')}/{resource}?project={quote(project, safe='')}"

@@ -13,6 +13,7 @@ from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, new_cluster_id
 from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.server.tls_endpoints import Endpoints
@@ -144,10 +145,14 @@ class ClusterLeave:
         here.
         """
         node = self._node
+        disowned = await self._resources.containers.failover.disown()
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, cluster=new_cluster_id()))
         epoch, tx = contents.identity.epoch + 1, Tx(contents.state)
         self._resources.remove_other_members(tx, node.member, is_stale=node.watermark.is_ahead)
+        for id in disowned:
+            if tx.get(CONTAINERS, id):
+                failover_db.keep_stopped(tx, id)
         member_db.make_standalone(tx, node.member)
         change = tx.transaction("leave", "leave the cluster", node.member)
         fresh = await self._sessions.start_from(

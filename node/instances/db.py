@@ -22,7 +22,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances import cloud_init, ip_allocations, name_reservations, unsupported_keys, validation, volatile
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.failover import policy as failover_policy
-from lxdnode.node.instances.failover.records import REPLICAS, replicas_of
+from lxdnode.node.instances.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
 from lxdnode.node.instances.records import (
     CONTAINERS,
     FROZEN,
@@ -449,6 +449,10 @@ def delete_records(tx: Tx, id: str) -> None:
     name_reservations.release(tx, id)
     tx.delete(CONTAINERS, id)
     tx.delete(STATUS, id)
+    if tx.peek.get(HANDOVERS, id):
+        tx.delete(HANDOVERS, id)
+    if tx.peek.get(FAILOVERS, id):
+        tx.delete(FAILOVERS, id)
 
 
 def set_host_names(tx: Tx, id: str, names: Mapping[str, str]) -> None:

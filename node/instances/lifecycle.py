@@ -20,6 +20,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys
 from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.failover.lease import NoLease
+from lxdnode.node.instances.failover.policy import pools_of
 from lxdnode.node.instances.intents import check_no_pending_intent
 from lxdnode.node.instances.moves.inflight import Transfers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
@@ -63,6 +64,7 @@ class Lifecycle:
         self, node: Node, storage: Storage, networks: Networks, images: Images, driver: InstanceDriver
     ) -> None:
         self._node = node
+        self._storage = storage
         self._networks = networks
         self._images = images
         self.runner = Runner(node, storage, networks, driver, self._on_exit)
@@ -449,10 +451,15 @@ class Lifecycle:
     async def _handle_exit(self, id: str, live: ContainerHandle) -> None:
         name, status = live.running.name, self._node.store.view().get(STATUS, id)
         if id in self.runner.lease.fence.fenced():
-            logger.warning("container was killed because this member's lease has expired", container=name)
+            logger.warning("container was fenced: this member's lease has expired, or it fails over", container=name)
             await self.runner.reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
-        if status and status.stopped_for and live.target != "reboot":  # An earlier daemon process began the shutdown.
+        if status and id in self.runner.lease.listed() and (failure := await self.pool_failure(id)):
+            logger.warning("container has stopped after its pool failed", container=name, reason=failure)
+            await self.runner.reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
+            return
+        is_stopping = (status and status.stopped_for) or self.runner.lease.is_handing_over(id)
+        if is_stopping and live.target != "reboot":  # An earlier daemon process began the shutdown.
             await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
             return
         if live.target == "reboot":
@@ -487,6 +494,12 @@ class Lifecycle:
                     await self._delete_ephemeral(id)
 
     # Helpers
+
+    async def pool_failure(self, id: str) -> str:
+        """Check the pools that a container uses, and describe the failure of one. Return "" if all are healthy."""
+        pools = sorted(pools_of(self._get(id)))
+        failures = await self._storage.health.check()
+        return next((failures[pool] for pool in pools if pool in failures), "")
 
     async def _apply(self, id: str, old: Expanded) -> None:
         await self.runner.apply_locked(id)

@@ -16,7 +16,8 @@ from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.failover import status as failover_status
-from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, local_containers
+from lxdnode.node.instances.failover.records import LEASES
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, expand, local_containers
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
@@ -154,12 +155,22 @@ class Metrics:
 
     def _add_failover(self, samples: Samples) -> None:
         view = self._node.store.view()
+        members = self._node.members
         for instance in failover_status.requested(view, self._node.member):
-            status = failover_status.status_of(view, instance, self._node.members)
-            samples.add("lxd_node_failover_protected", status.status != "Unprotected", status.name, status.project)
+            status = failover_status.status_of(view, instance, members)
+            labels = (status.name, status.project)
+            samples.add("lxd_node_failover_protected", status.status in ("Protected", "Degraded"), *labels)
+            samples.add("lxd_node_failovers_total", status.last_failover.count if status.last_failover else 0, *labels)
+            if status.last_failover:
+                samples.add("lxd_node_failover_last_timestamp_seconds", status.last_failover.at.timestamp(), *labels)
             if status.replica_age is not None:
-                labels = (status.name, status.project, status.standby)
-                samples.add("lxd_node_failover_replica_age_seconds", status.replica_age, *labels)
+                samples.add("lxd_node_failover_replica_age_seconds", status.replica_age, *labels, status.standby)
+                samples.add("lxd_node_failover_replica_late", failover_status.is_late(instance, status), *labels)
+        # A dead member cannot report its own containers.
+        leased = {id for _member, lease in view.all(LEASES) for id in lease.containers if self._node.log.is_leader}
+        for instance in (expand(view, id) for id in sorted(leased) if view.get(CONTAINERS, id)):
+            is_down = failover_status.is_down(view, instance, members)
+            samples.add("lxd_node_failover_down", is_down, instance.name, instance.project)
 
     def _certificates(self) -> list[tuple[str, str, str]]:
         """Return (type, fingerprint, PEM text) for this server's certificates and those in the trust store."""

@@ -73,6 +73,25 @@ MEMBER_METRICS = (
         "For each of this member's containers with `cluster.failover=true`, 1 if it would fail over now.",
     ),
     Metric(
+        "lxd_node_failover_down",
+        "gauge",
+        ("name", "project"),
+        "On the leader, 1 for a protected container that should run, but has lost its member or pool and waits.",
+    ),
+    Metric("lxd_node_failovers_total", "counter", ("name", "project"), "Failovers of one of this member's containers."),
+    Metric(
+        "lxd_node_failover_last_timestamp_seconds",
+        "gauge",
+        ("name", "project"),
+        "Unix time of the latest failover of one of this member's containers.",
+    ),
+    Metric(
+        "lxd_node_failover_replica_late",
+        "gauge",
+        ("name", "project"),
+        "1 if the replica of one of this member's containers is older than two intervals and 30 seconds.",
+    ),
+    Metric(
         "lxd_node_failover_replica_age_seconds",
         "gauge",
         ("name", "project", "standby"),

@@ -63,6 +63,11 @@ def is_being_restored(local_state: LocalState, id: str) -> bool:
     return local_state.get(_RESTORES, id, RestoreIntent) is not None
 
 
+def has_intents(local_state: LocalState, id: str) -> bool:
+    """Return whether there is unfinished work on the files of a volume."""
+    return any(id in local_state.names(kind) for kind in (SHIFTS, _RESTORES))
+
+
 def drop_intents(local_state: LocalState, id: str) -> None:
     """Forget the unfinished work on a volume that another member has taken over."""
     for kind in (SHIFTS, _RESTORES):

@@ -8,29 +8,38 @@ import msgspec
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover import policy
 from lxdnode.node.instances.failover.records import (
     DIVERGENCES,
     FAILING_OVER,
+    FAILOVERS,
+    HANDOVER_SCHEMA_VERSION,
+    HANDOVERS,
     LEASES,
     REPLICAS,
     Copy,
     Divergence,
+    Handover,
+    PastFailover,
     Replica,
     VolumeRef,
+    pending_handover,
     replicas_of,
 )
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.members.records import Member
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 DIVERGED = "-diverged-"
@@ -97,14 +106,16 @@ def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
     return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
 
 
-def standby_obstacles(view: View, instance: Expanded) -> dict[int, str]:
+def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[int, str]:
     """Return, by member ID, why each other member could not start a container from a replica, or "" if it could."""
     workload = policy.workload(instance)
-    return {
-        member.number: placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
-        for member in members(view)
-        if member.number != instance.container.member
-    }
+
+    def obstacle(member: Member) -> str:
+        if pool := policy.failed_pool(instance, states, member.number):
+            return f'has a failed storage pool "{pool}"'
+        return placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
+
+    return {member.number: obstacle(member) for member in members(view) if member.number != instance.container.member}
 
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:
@@ -204,6 +215,13 @@ def is_failing_over(view: View, id: str, member: int) -> bool:
     return container is not None and (container.member, container.operation) == (member, FAILING_OVER)
 
 
+def is_fenced(view: View, id: str) -> bool:
+    """Return whether the lease under which a container ran has expired."""
+    container = view.get(CONTAINERS, id)
+    lease = view.get(LEASES, str(container.member)) if container else None
+    return lease is not None and lease.state == "expired" and id in lease.containers
+
+
 def is_assigned(view: View, id: str, member: int) -> bool:
     """Return whether the lease of a protected container's member has expired, and `member` is to take over."""
     container = view.get(CONTAINERS, id)
@@ -212,16 +230,82 @@ def is_assigned(view: View, id: str, member: int) -> bool:
     return is_target and policy.is_protected(view, id)
 
 
-def take_over(tx: Tx, id: str, host: instance_db.Host) -> None:
+def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
+    """Return the IDs of the members that have taken over a container that should run, and have not started it."""
+    past = view.get(FAILOVERS, instance.id)
+    is_waiting = past and past.last_used_at == instance.status.last_used_at and policy.should_run(instance)
+    return past.tried if past and is_waiting else ()
+
+
+def handover_obstacle(view: View, id: str, source: int) -> str:
+    """Return why a container cannot be handed over from the member `source`, or "" if it can."""
+    container = view.get(CONTAINERS, id)
+    if container is None or container.member != source:
+        return "it has been moved or deleted"
+    lease = view.get(LEASES, str(source))
+    if not (policy.is_protected(view, id) and lease and id in lease.containers):
+        return 'it is not protected (see "lxd-node failover list")'
+    return ""
+
+
+def request_handover(tx: Tx, id: str, handover: Handover) -> None:
+    """Record a handover. Only one that accepts a loss replaces another that is pending.
+
+    Raises:
+        Invalid: The container cannot be handed over, or some members are not upgraded.
+    """
+    name = expand(tx, id).name
+    if reason := handover_obstacle(tx, id, handover.source):
+        raise Invalid(f'Cannot fail over container "{name}": {reason}')
+    if pending_handover(tx, id) and not handover.accepts_loss:
+        raise Invalid(f'Container "{name}" is already failing over')
+    require_schema_version(tx, HANDOVER_SCHEMA_VERSION, "Failovers of single containers")
+    tx.put(HANDOVERS, id, handover)
+
+
+def abort_handover(tx: Tx, id: str, handover: Handover, error: str) -> None:
+    """Abort a handover if it is still pending. The container's member may then start it again."""
+    if pending_handover(tx, id) == handover:
+        tx.put(HANDOVERS, id, msgspec.structs.replace(handover, error=error))
+
+
+class Release(msgspec.Struct, frozen=True):
+    """A member's confirmation that it has killed a container for the handover `token`.
+
+    Attributes:
+        replica_taken_at: That of the replica which has all of the container's data, or 0 if there is none.
+    """
+
+    token: str
+    replica_taken_at: float = 0.0
+
+
+def _takeover_reason(view: View, id: str, member: int, release: Release | None) -> str:
+    """Return why a member may take over a container, which certainly no longer runs, or raise NodeError."""
+    handover = pending_handover(view, id)
+    if handover and handover.target == member and not handover_obstacle(view, id, handover.source):
+        is_released = release is not None and release.token == handover.token
+        if (is_released and expand(view, id).container.phase == "created") or (
+            handover.accepts_loss and is_fenced(view, id)
+        ):
+            return handover.reason
+    if is_assigned(view, id, member):
+        return "its member had lost its lease"
+    raise NodeError("The container no longer needs a failover, or is being moved")
+
+
+def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None = None) -> None:
     """Make a container and its custom volumes belong to the member at `host`, which must then call `finish`.
 
     The records are rolled back to what the member's replica has, as far as they describe files.
 
+    Args:
+        release: The old member's confirmation. Without one, its lease must have expired.
+
     Raises:
         NodeError: The container's member is back, or the container cannot be taken over.
     """
-    if not is_assigned(tx, id, host.member):
-        raise NodeError("The container no longer needs a failover")
+    reason = _takeover_reason(tx, id, host.member, release)
     instance = expand(tx, id)
     source, replica = instance.container.member, dict(replicas_of(tx, id)).get(host.member, Replica())
     if name := missing_volume(tx, instance, replica):
@@ -230,46 +314,81 @@ def take_over(tx: Tx, id: str, host: instance_db.Host) -> None:
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
     backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if left or backups:
-        divergence = Divergence(id, instance.qualified_name, diverged_suffix(time.time()), tuple(left), backups)
+        complete = [] if instance.container.operation == FAILING_OVER else left
+        divergence = Divergence(
+            id,
+            instance.qualified_name,
+            diverged_suffix(time.time()),
+            tuple(left),
+            backups,
+            copies={volume.id: copy.name for volume in left if (copy := copy_of(replica, volume))},
+            states={volume.id: file_state(tx, instance, volume) for volume in complete if not volume.kind.is_snapshot},
+        )
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
-    move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=True)
+    is_complete = not left or (release is not None and release.replica_taken_at == replica.taken_at)
+    _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else replica.taken_at)
+    is_fenced_member = is_fenced(tx, id)
+    instance_db.transition(tx, id, STOPPED, stateful=False)
+    move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=is_fenced_member)
     move_db.complete(tx, id, instance.name, FAILING_OVER, host)
     move_db.begin(tx, id, instance.name, FAILING_OVER)
-    instance_db.transition(tx, id, STOPPED, stateful=False)
     for *snapshots, volume in groups:
         if volume.kind is Kind.CUSTOM and volumes_db.locate(tx, volume.id)[1].member != host.member:
             volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, host.member)
         if volume in left:
             _roll_back_to_replica(tx, replica, volume, snapshots)
-    _add_events(tx, instance, host.member, replica if left else None)
+    _add_events(tx, instance, host.member, reason, replica if left else None)
+
+
+def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_since: float) -> None:
+    previous = tx.get(FAILOVERS, instance.id)
+    tried = unstarted_on(tx, instance)
+    record = PastFailover(
+        count=previous.count + 1 if previous else 1,
+        at=time.time(),
+        source=instance.container.member,
+        reason=reason,
+        lost_since=lost_since,
+        last_used_at=instance.status.last_used_at,
+        tried=tuple(sorted({*tried, target})),
+    )
+    if previous and tried and not lost_since:  # This continues the previous failover, whose loss must stay visible.
+        record = msgspec.structs.replace(previous, count=record.count, at=record.at, tried=record.tried)
+    tx.put(FAILOVERS, instance.id, record)
+    if tx.get(HANDOVERS, instance.id):
+        tx.delete(HANDOVERS, instance.id)
 
 
 def _roll_back_to_replica(tx: Tx, replica: Replica, volume: VolumeRef, snapshots: list[VolumeRef]) -> None:
     copy = copy_of(replica, volume)
     assert copy is not None
-    lost = [snapshot.id for snapshot in snapshots if not copy_of(replica, snapshot)]
+    _set_file_state(tx, volume, copy.state)
+    for id in [snapshot.id for snapshot in snapshots if not copy_of(replica, snapshot)]:
+        if volume.kind is Kind.CONTAINER:
+            snapshot_db.delete_record(tx, volume.id, id)
+        else:
+            tx.delete(VOLUME_SNAPSHOTS, id, volume.id)
+
+
+def _set_file_state(tx: Tx, volume: VolumeRef, state: Mapping[str, str]) -> None:
     if volume.kind is Kind.CONTAINER:
         status = expand(tx, volume.id).status
-        volatile = _replace_keys(status.volatile, _FILE_KEYS, copy.state)
+        volatile = _replace_keys(status.volatile, _FILE_KEYS, state)
         tx.put(STATUS, volume.id, msgspec.structs.replace(status, volatile=volatile))
-        for id in lost:
-            snapshot_db.delete_record(tx, volume.id, id)
     else:
         pool_id = tx.get_by_name(POOLS, volume.pool)[0]
         record = volumes_db.get(tx, pool_id, volume.id)
-        config = _replace_keys(record.config, tuple(IDMAP_KEYS), copy.state)
+        config = _replace_keys(record.config, tuple(IDMAP_KEYS), state)
         tx.put(VOLUMES, volume.id, msgspec.structs.replace(record, config=config), pool_id)
-        for id in lost:
-            tx.delete(VOLUME_SNAPSHOTS, id, volume.id)
 
 
 def _replace_keys(config: Mapping[str, str], keys: tuple[str, ...], values: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in config.items() if key not in keys} | dict(values)
 
 
-def _add_events(tx: Tx, instance: Expanded, target: int, replica: Replica | None) -> None:
+def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, replica: Replica | None) -> None:
     view, source = tx.preview(), instance.container.member
-    context = {"from": name_of(view, source), "to": name_of(view, target)}
+    context = {"from": name_of(view, source), "to": name_of(view, target), "reason": reason}
     if replica:
         context["replica_taken_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(replica.taken_at))
     tx.event(
@@ -278,12 +397,16 @@ def _add_events(tx: Tx, instance: Expanded, target: int, replica: Replica | None
     lease = tx.get(LEASES, str(source))
     assert lease is not None
     # Read through the transaction, so that exactly one of several concurrent failovers is the last.
-    if not any((other := tx.get(CONTAINERS, id)) and other.member == source for id in lease.targets):
+    remaining = (id for id in lease.targets if (other := tx.get(CONTAINERS, id)) and other.member == source)
+    if instance.id in lease.targets and not any(remaining):
         tx.event("cluster-member-healed", lifecycle_events.url("cluster", "members", name_of(view, source)))
 
 
-def finish(tx: Tx, id: str, member: int) -> None:
+def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> None:
     """Record that a member has the volumes of a container that it has taken over, and no longer needs the replica.
+
+    Args:
+        fetched: The former member's volumes, if their files have replaced those of the replica.
 
     Raises:
         NodeError: The container has failed over again.
@@ -291,5 +414,19 @@ def finish(tx: Tx, id: str, member: int) -> None:
     if not is_failing_over(tx, id, member):
         raise NodeError("The container has failed over to another member")
     move_db.roll_back(tx, id, member)
+    if fetched and (past := tx.get(FAILOVERS, id)):
+        tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
+        for volume in fetched.volumes:
+            if volume.id in fetched.states:
+                _set_file_state(tx, volume, fetched.states[volume.id])
     if replica := tx.get(REPLICAS, str(member), id):
         tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)
+
+
+def keep_stopped(tx: Tx, id: str) -> None:
+    """Keep a stopped container from starting by itself, because another copy of it may be running."""
+    container = expand(tx, id).container
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, config=container.config | {"boot.autostart": "false"}))
+    instance_db.transition(tx, id, STOPPED, last_state__power="STOPPED")
+    if tx.get(HANDOVERS, id):
+        tx.delete(HANDOVERS, id)

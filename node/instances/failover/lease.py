@@ -2,7 +2,7 @@
 
 import math
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -17,8 +17,9 @@ from lxdnode.drivers.fence.process import now
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
 from lxdnode.node.instances.failover import lease_db, policy
-from lxdnode.node.instances.failover.records import LEASES, Lease
+from lxdnode.node.instances.failover.records import LEASES, Lease, pending_handover
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -30,13 +31,11 @@ SILENT_AFTER = 3.0
 _RENEW_INTERVAL, _RETRY_INTERVAL, _BARRIER_TIMEOUT = 1.0, 0.2, 2.0
 _KILL_GRACE = 2.0
 """Seconds that the fence gets to kill the containers."""
-_RESTART_DURATION = 120.0
-"""Seconds for which a daemon that is terminated, as for an upgrade, extends its lease."""
 _START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
 
 
 class NoLease(Unavailable):
-    """A protected container cannot start, because its member has no lease."""
+    """A protected container cannot start, because its member has no lease, or is handing it over."""
 
 
 class LeaseHolder:
@@ -65,6 +64,7 @@ class LeaseHolder:
         self._watchdog: str | None = None
         """The watchdog with which this daemon last tried to start the fence."""
         self._min_duration: float = MIN_HEALING_THRESHOLD
+        self._awaited: tuple[str, ...] = ()
         self._renewed_at = now()
         self._is_stopped = False
         self._wake, self._stepped = trio.Event(), trio.Event()
@@ -94,7 +94,7 @@ class LeaseHolder:
             NodeError: The container has failed over.
         """
         id = instance.id
-        if not (policy.is_protected(self._node.store.view(), id) or id in {*self._listed(), *self.fence.registered()}):
+        if not (policy.is_protected(self._node.store.view(), id) or id in {*self.listed(), *self.fence.registered()}):
             yield None
             return
         self._starting.append(id)
@@ -102,6 +102,9 @@ class LeaseHolder:
             with trio.move_on_after(scaled_timeout(_START_TIMEOUT)):
                 while not self.is_held:
                     await self._next_step()
+            if self.is_handing_over(id):  # With a lease, this daemon knows every handover that it has confirmed.
+                self._refused.add(id)
+                raise NoLease(f'Cannot start container "{instance.name}": it is failing over. Try again afterwards')
             file = self.fence.arm(id, self._cgroup_of(instance)) if self.is_held else None
             if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
                 self._refused.add(id)
@@ -121,13 +124,41 @@ class LeaseHolder:
         if instance.id in self.fence.registered() - self.fence.fenced():
             self.fence.arm(instance.id, self._cgroup_of(instance))
 
-    async def extend_for_restart(self) -> None:
-        """Extend the lease, so that the next daemon process has time to start."""
-        if self.is_held:
-            self._min_duration = _RESTART_DURATION
-            with trio.move_on_after(scaled_timeout(_EXTEND_TIMEOUT)):
-                while self.fence.deadline < now() + _RESTART_DURATION / 2:
-                    await self._next_step()
+    def is_handing_over(self, id: str) -> bool:
+        """Return whether a handover of a container from this member is pending."""
+        handover = pending_handover(self._node.store.view(), id)
+        return handover is not None and handover.source == self._node.member
+
+    async def kill(self, instance: Expanded, live: ContainerHandle | None) -> None:
+        """Fence one container, and any start of it that is in progress. Raises DriverError or OSError."""
+        grace = _KILL_GRACE + await self._start_fence()
+        self.fence.kill(instance.id, self._cgroup_of(instance))
+        # Processes that wait for a failed disk cannot exit. As after a lease, they get the fence's time.
+        with trio.move_on_after(grace):
+            if instance.id in self._starting:
+                await trio.sleep_forever()
+            if live:
+                await live.ended.wait()
+
+    def forget(self, id: str) -> None:
+        """Forget that a stopped container was fenced or refused a start, so that `on_fenced` is not called for it."""
+        self._refused.discard(id)
+        self.fence.disarm(id)
+
+    async def announce_stop(self, awaited: Collection[str], duration: float = 0) -> None:
+        """Record in the lease that this daemon is stopping on purpose.
+
+        Args:
+            awaited: IDs of the containers that would lose data in a failover. They wait for the next daemon process.
+            duration: Seconds for which the containers may keep running meanwhile, if that exceeds the threshold.
+        """
+        self._awaited = tuple(sorted(awaited))
+        self._min_duration = max(duration, self._min_duration)
+        with trio.move_on_after(scaled_timeout(_EXTEND_TIMEOUT)):
+            while record := self._record():
+                if self.is_held and record.awaited == self._awaited and record.duration >= duration:
+                    return
+                await self._next_step()
 
     def stop(self) -> None:
         """Stop renewing. Also stop the fence and its watchdog, unless a protected container is starting.
@@ -180,12 +211,14 @@ class LeaseHolder:
             for id in self._wanted() - fence.registered() if self._eligible is not None else ():
                 fence.arm(id, self._cgroup_of(expand(node.store.view(), id)))
         record, terms = self._record(), self._terms(grace)
-        if not self._token or not record or msgspec.structs.replace(record, token=terms.token) != terms:
+        # New terms cannot be committed on a full disk, and the attempt would cost the lease that is held.
+        is_outdated = record and msgspec.structs.replace(record, token=terms.token) != terms
+        if not self._token or not record or (is_outdated and not node.log.status().disk_full):
             await self._acquire(terms)
-            return 0.0 if self._listed() == terms.containers else _RENEW_INTERVAL
+            return 0.0 if self.listed() == terms.containers else _RENEW_INTERVAL
         if self._eligible is None:
             return _RENEW_INTERVAL
-        for id in fence.registered() - {*self._listed(), *self._wanted(), *self._starting}:
+        for id in fence.registered() - {*self.listed(), *self._wanted(), *self._starting}:
             if id in fence.fenced() and self._is_local(id):
                 self.on_fenced(id)
             else:
@@ -199,12 +232,12 @@ class LeaseHolder:
 
     def _terms(self, grace: float) -> Lease:
         """Return the lease that this member should have, with a new token."""
-        view, listed = self._node.store.view(), set(self._listed())
+        view, listed = self._node.store.view(), set(self.listed())
         # Switching failover off must not bring the deadline forward: the containers stay armed until the commit.
         duration = policy.threshold(view) or (record.duration if (record := self._record()) else 0)
         known = self._wanted() & {*listed, *self.fence.registered()}
         containers = tuple(sorted(id for id in known if id in listed or policy.is_protected(view, id)))
-        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, containers)
+        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, containers, awaited=self._awaited)
 
     async def _start_fence(self) -> int:
         """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
@@ -268,7 +301,8 @@ class LeaseHolder:
     def _record(self) -> Lease | None:
         return self._node.store.view().get(LEASES, str(self._node.member))
 
-    def _listed(self) -> tuple[str, ...]:
+    def listed(self) -> tuple[str, ...]:
+        """Return the IDs of the containers in this member's lease record."""
         return record.containers if (record := self._record()) else ()
 
     def _is_local(self, id: str) -> bool:
@@ -279,7 +313,7 @@ class LeaseHolder:
         """Return the IDs of this member's protected containers. Until they are known, these are the listed ones."""
         view = self._node.store.view()
         if self._eligible is None:
-            return {id for id in self._listed() if self._is_local(id) and policy.is_protected(view, id)}
+            return {id for id in self.listed() if self._is_local(id) and policy.is_protected(view, id)}
         return set(self._eligible) if policy.threshold(view) else set()
 
 

@@ -11,7 +11,9 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception, is_internal_error
 from lxdnode.node.instances.autostart import int_config
 from lxdnode.node.instances.failover import db, policy, status
-from lxdnode.node.instances.failover.records import DIVERGENCES, LEASES, REPLICAS
+from lxdnode.node.instances.failover.diverged import DivergedData
+from lxdnode.node.instances.failover.handover import Releases
+from lxdnode.node.instances.failover.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
 from lxdnode.node.instances.failover.replication import Interrupted, Replication
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.failover.takeover import Takeovers
@@ -25,9 +27,11 @@ from lxdnode.node.instances.records import (
     local_containers,
     profile_users,
 )
+from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
@@ -44,6 +48,7 @@ _GROUPED_BY_CONTAINER = (SNAPSHOTS.name, REPLICAS.name)
 _KEYED_BY_CONTAINER = (CONTAINERS.name, STATUS.name)
 _MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
 _GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
+_OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name)
 
 
 class _Jobs:
@@ -95,11 +100,14 @@ class Failover:
 
     def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
         self._node = node
+        self._containers = containers
         self._runner = containers.runner
         self.lease = containers.runner.lease
         self.replication = Replication(node, storage, containers.runner)
         self.standby = Standby(node, storage)
-        self._takeovers = Takeovers(node, storage, containers, self.standby)
+        self.releases = Releases(node, storage, containers, self.replication)
+        self.diverged = DivergedData(node, storage, containers.runner, self.replication)
+        self._takeovers = Takeovers(node, storage, containers, self.standby, self.diverged)
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
         self._jobs: _Jobs | None = None
         self._eligible: dict[str, object] = {}
@@ -110,13 +118,17 @@ class Failover:
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
         await self._node.ready.wait()
-        tables = (*_GROUPED_BY_CONTAINER, *_KEYED_BY_CONTAINER, *_GLOBAL, LEASES.name, DIVERGENCES.name)
+        tables = (*_GROUPED_BY_CONTAINER, *_KEYED_BY_CONTAINER, *_GLOBAL, *_OTHERS)
         async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
             self._jobs, self._eligible = (jobs := _Jobs(nursery)), {}
             self.lease.on_fenced = self._on_fenced
             try:
                 jobs.request("delete unused parent copies", "", self._sweep)
                 self._follow(jobs, None)
+                view = self._node.store.view()
+                for id in self._eligible:
+                    if db.unstarted_on(view, expand(view, id)):
+                        self._on_fenced(id)
                 async for change in changes:
                     self._follow(jobs, None if isinstance(change, Reset) else change)
             finally:
@@ -125,9 +137,7 @@ class Failover:
     def _follow(self, jobs: _Jobs, change: Change | None) -> None:
         """Request the work that a change calls for. Without one, check everything."""
         view, member = self._node.store.view(), self._node.member
-        tables = (
-            {table for table, _group, _name in change.keys} if change else {*_GLOBAL, LEASES.name, DIVERGENCES.name}
-        )
+        tables = {table for table, _group, _name in change.keys} if change else {*_GLOBAL, *_OTHERS}
         before = set(self._eligible)
         for id in self._affected(view, change):
             try:
@@ -136,19 +146,21 @@ class Failover:
                 logger.error("failed to check the failover of a container", id=id, exc_info=error)
         if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
             self.lease.update(frozenset(self._eligible))
-        if LEASES.name in tables:
+        if tables & {LEASES.name, HANDOVERS.name}:
             assigned = [
                 id for _key, lease in view.all(LEASES) for id in lease.targets if db.is_assigned(view, id, member)
             ]
+            handed = (id for id, one in view.all(HANDOVERS) if one.target == member and not one.error)
+            assigned += [id for id in handed if view.get(CONTAINERS, id)]
             for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), "boot.autostart.priority")):
                 jobs.request("take over", id, self._take_over)
         if DIVERGENCES.name in tables:
             for key, _divergence in view.all(DIVERGENCES, str(member)):
-                jobs.request("set aside diverged data", key, self._takeovers.set_aside)
+                jobs.request("set aside diverged data", key, self.diverged.set_aside)
 
     def _affected(self, view: View, change: Change | None) -> Iterable[str]:
         """Return the IDs of the containers that a change may concern."""
-        if change is None or any(table in _MEMBERSHIP for table, _group, _name in change.keys):
+        if change is None or any(table in (*_MEMBERSHIP, DIVERGENCES.name) for table, _group, _name in change.keys):
             ids = {*self._eligible, *self._requested, *view.state.groups(REPLICAS.name)}
         else:
             ids = set()
@@ -167,7 +179,7 @@ class Failover:
         is_requested = container is not None and container.member == member and policy.is_requested(view, container)
         (self._requested.add if is_requested or is_failing_over else self._requested.discard)(id)
         if is_requested and policy.is_eligible(view, id):
-            if self._eligible.get(id) != (facts := _facts(view, id)):
+            if self._eligible.get(id) != (facts := _facts(view, id, self._node.members)):
                 self._eligible[id] = facts
                 jobs.request("replicate", id, self._replicate)
         elif self._eligible.pop(id, None) is not None:
@@ -196,6 +208,10 @@ class Failover:
             await self.replication.forget(id)
             return None
         started, instance = trio.current_time(), expand(self._node.store.view(), id)
+        if pool := policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
+            raise NodeError(f'Storage pool "{pool}" has failed')
+        if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
+            return _FIRST_RETRY
         if instance.container.phase == "created":  # Otherwise the end of its move calls for the next replication.
             try:
                 await self.replication.replicate(id)
@@ -233,25 +249,59 @@ class Failover:
         """Whether `shut_down` will have other members fetch data from this one."""
         return any(map(self._is_replicated, self._eligible))
 
+    def _with_newer_data(self) -> set[str]:
+        """Return the IDs of the protected containers that have a replica, and whose pools are worth waiting for."""
+        node = self._node
+        view = node.store.view()
+        own = (expand(view, id) for id in self.lease.listed() if not db.handover_obstacle(view, id, node.member))
+        replicated = (instance for instance in own if policy.needs_replica(view, instance))
+        return {instance.id for instance in replicated if not policy.failed_pool(instance, node.members, node.member)}
+
+    async def prepare_restart(self) -> None:
+        """Let the containers run until the next daemon process, and keep them from failing over to older data."""
+        await self.lease.announce_stop(self._with_newer_data(), self._node.settings.number(HEALING_RESTART_GRACE))
+
+    async def disown(self) -> list[str]:
+        """On a member that its cluster has excluded, cancel the start of the containers that may have failed over.
+
+        Returns:
+            Their IDs, for `db.keep_stopped`.
+        """
+        view = self._node.store.view()
+        local = local_containers(self._node.log)
+        ids = [id for id in local if id in self.lease.listed() or policy.is_protected(view, id)]
+        ids = [id for id in ids if self._runner.state(id) == STOPPED]
+        for id in ids:
+            self.lease.forget(id)
+            logger.warning("container may have failed over, and will not start by itself", container=local[id].name)
+            if self._runner.discovered.is_set():  # A queued report may say that it should run.
+                await self._runner.reports.report(id, STOPPED)
+        return ids
+
     async def shut_down(self) -> None:
         """Replicate the stopped containers, so that their failover loses nothing, and stop the fence."""
+        replicated = set()
 
         async def replicate(id: str) -> None:
             with suppress(NodeError, DriverError, OSError):
-                await self.replication.replicate(id)
+                if not await self._containers.pool_failure(id):
+                    await self.replication.replicate(id)
+                    replicated.add(id)
 
         with trio.move_on_after(_SHUTDOWN_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for id in filter(self._is_replicated, list(self._eligible)):
                     nursery.start_soon(replicate, id)
+        if awaited := self._with_newer_data() - replicated:
+            await self.lease.announce_stop(awaited)
         if self._runner.discovered.is_set() and not any(self._runner.live(id) for id in self.lease.fence.registered()):
             self.lease.stop()
 
 
-def _facts(view: View, id: str) -> object:
+def _facts(view: View, id: str, members: Members) -> object:
     """Return what makes a container's replica incomplete or misplaced when it changes, and whether it is stopped."""
     instance = expand(view, id)
     volumes = db.replicated_volumes(view, instance)
     settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))
-    standbys = db.standby_obstacles(view, instance)
+    standbys = db.standby_obstacles(view, instance, members)
     return volumes, settings, standbys, instance.container.phase, instance.status.state == STOPPED

@@ -1,22 +1,31 @@
-"""On the leader, revoke and expire the leases of silent members, and choose who takes over their containers."""
+"""On the leader, expire the leases of silent members, and fail over their containers and those on failed pools."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 import structlog
 import trio
 
-from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import placement
-from lxdnode.node.instances.failover import db, lease_db, policy
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances.failover import db, handover, lease_db, policy
 from lxdnode.node.instances.failover.lease import SILENT_AFTER
-from lxdnode.node.instances.failover.records import FAILING_OVER, LEASES, Lease, replicas_of
+from lxdnode.node.instances.failover.records import (
+    FAILING_OVER,
+    HANDOVERS,
+    LEASES,
+    Lease,
+    pending_handover,
+)
+from lxdnode.node.instances.failover.targets import choose_target
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
+from lxdnode.node.members.peers import OFFLINE_AFTER
 from lxdnode.node.members.records import settings_of
+from lxdnode.node.settings.keys import HEALING_BOOT_GRACE
 from lxdnode.node.state import Node
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
@@ -25,18 +34,57 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 _POLL_INTERVAL = 0.5
 """Seconds between checks while any member has a lease. Missing heartbeats cause no event."""
+_OUTAGE = 10.0
+"""Seconds without quorum after which its return counts as a cold start. An election is much shorter."""
+_HANDOVER_RETRY = 30.0
+"""Seconds between attempts to take a container from a failed pool."""
+
+
+class ColdStart:
+    """Tracks the members that have not been seen since the cluster came up. They may merely be slow to boot.
+
+    Every member does so, in case it becomes the leader. Times are in seconds of a monotonic clock.
+    """
+
+    def __init__(self) -> None:
+        self._lost_at: float | None = -math.inf
+        self._up_at = 0.0
+        self._seen: set[int] = set()
+
+    def observe(self, now: float, has_quorum: bool, ages: Mapping[int, float]) -> None:
+        """Note the state of the cluster. `ages` has the seconds since each member's last heartbeat."""
+        if not has_quorum:
+            self._lost_at = now if self._lost_at is None else self._lost_at
+            return
+        if self._lost_at is not None and now - self._lost_at > _OUTAGE:
+            self._up_at = now
+            self._seen = set()
+        self._lost_at = None
+        self._seen |= {member for member, age in ages.items() if age < now - self._up_at}
+
+    def is_awaited(self, member: int, now: float, grace: float) -> bool:
+        """Return whether a member is missing since a cold start that was less than `grace` seconds ago."""
+        return member not in self._seen and now - self._up_at < grace
 
 
 async def run(node: Node, raft: RaftNode) -> None:
     """Watch the leases until cancelled."""
     timer = lease_db.ExpiryTimer()
+    cold_start = ColdStart()
+    attempts: dict[str, float] = {}
     async with raft.watch(LEASES.name) as changes:
         while True:
             view = node.store.view()
             due = timer.due(view, trio.current_time())
+            # A late member is back only once it has a lease again, which is a moment after its first heartbeat.
+            lapsed = {int(member) for member, lease in view.all(LEASES) if lease.state != "active"}
+            ages = {member: age for member, age in raft.liveness().items() if member not in lapsed}
+            cold_start.observe(trio.current_time(), raft.status().has_quorum, ages)
             try:
                 if raft.is_leader:
-                    await _step(node, view, due)
+                    await _step(node, view, due, cold_start)
+                    await _abort_stranded_handovers(node)
+                    await _leave_failed_pools(node, attempts)
             except NodeError as error:  # Leadership or quorum was lost. The next leader continues.
                 logger.info("failed to update a lease", error=str(error))
             except Exception as error:  # It would otherwise crash each member that becomes the leader.
@@ -45,7 +93,7 @@ async def run(node: Node, raft: RaftNode) -> None:
                 await anext(changes)
 
 
-async def _step(node: Node, view: View, due: list[tuple[int, str]]) -> None:
+async def _step(node: Node, view: View, due: list[tuple[int, str]], cold_start: ColdStart) -> None:
     async def commit(func: Callable[[Tx], None], action: str, member: int) -> None:
         await node.store.transact(func, requestor="leader", request=f"{action} {name_of(view, member)}")
 
@@ -58,7 +106,7 @@ async def _step(node: Node, view: View, due: list[tuple[int, str]]) -> None:
         is_silent = ages.get(member, 0.0) > SILENT_AFTER or member in without_lease
         if lease.state == "active" and lease.containers and is_silent:
             await commit(partial(lease_db.revoke, member=member, token=lease.token), "revoke the lease of", member)
-        elif lease.state == "expired" and (planned := _plan(node, member, lease)) != lease:
+        elif lease.state == "expired" and (planned := _plan(node, member, lease, cold_start)) != lease:
             await commit(partial(_assign, member=member, planned=planned), "plan the failover of", member)
 
 
@@ -78,7 +126,7 @@ def _assign(tx: Tx, member: int, planned: Lease) -> None:
             move_db.roll_back(tx, id, member)  # The target of that move then deletes what it has received.
 
 
-def _plan(node: Node, member: int, lease: Lease) -> Lease:
+def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease:
     """Return an expired lease with a target or a problem for each container that is still on its member."""
     view, reachable = node.store.view(), node.members.reachable()
     targets, problems = dict(lease.targets), dict[str, str]()
@@ -87,41 +135,64 @@ def _plan(node: Node, member: int, lease: Lease) -> Lease:
         if container is None or container.member != member or targets.get(id) in reachable:
             continue
         targets.pop(id, None)
-        instance = expand(view, id)
-        is_meant_to_stay = instance.config.get("cluster.evacuate") == "stop" or not should_run(instance)
-        if policy.is_protected(view, id) and not (settings_of(view, member).evacuated and is_meant_to_stay):
+        if policy.is_protected(view, id):
+            instance = expand(view, id)
             try:
-                targets[id] = _choose(node, view, instance, targets)
+                target = choose_target(node, instance, targets)
             except NodeError as error:
                 problems[id] = str(error)
+                continue
+            if reason := _reason_to_wait(node, instance, lease, cold_start):
+                problems[id] = f'{reason}. Start that member, or run "lxd-node failover force"'
+            else:
+                targets[id] = target
     return msgspec.structs.replace(lease, targets=targets, problems=problems)
 
 
-def should_run(instance: Expanded) -> bool:
-    """Return whether a container was last running, and has not been stopped by a client or by itself."""
-    return instance.status.volatile.get("volatile.last_state.power") == "RUNNING"
-
-
-def _choose(node: Node, view: View, instance: Expanded, targets: dict[str, int]) -> int:
-    """Return the ID of the member that is to take over a container, or raise NodeError with the reason."""
-    if reason := policy.volume_obstacle(view, instance):
-        raise NodeError(reason)
-    reachable = node.members.reachable() - {instance.container.member}
+def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: ColdStart) -> str:
+    """Return why a fenced container waits for its member although it could fail over, or ""."""
+    view = node.store.view()
+    member = instance.container.member
+    if settings_of(view, member).evacuated and instance.config.get("cluster.evacuate") == "stop":
+        return "it is evacuated, and the container has cluster.evacuate=stop"
     if not policy.needs_replica(view, instance):
-        waiting = (id for id in targets if (other := view.get(CONTAINERS, id)) and other.member != targets[id])
-        planned = [(targets[id], policy.workload(expand(view, id))) for id in waiting]
-        workload = policy.workload(instance)
-        return placement.choose_member(view, node, workload, among=reachable, planned=planned, needs_memory=False)
-    reasons, obstacles = [], db.standby_obstacles(view, instance)
-    for member, replica in replicas_of(view, instance.id):
-        if member == instance.container.member or not replica.copies:
-            continue
-        if name := db.missing_volume(view, instance, replica):
-            reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')
-        elif member not in reachable:
-            reasons.append(f"its standby {name_of(view, member)} is offline")
-        elif obstacle := obstacles.get(member):
-            reasons.append(f"its standby {name_of(view, member)} {obstacle}")
-        else:
-            return member
-    raise NodeError("; ".join(reasons) or "it has no complete replica")
+        return ""
+    if instance.id in lease.awaited:
+        return "its daemon was stopped on purpose, and the replica lacks the latest writes"
+    if cold_start.is_awaited(member, trio.current_time(), node.settings.number(HEALING_BOOT_GRACE)):
+        return f"it may still be booting, and {HEALING_BOOT_GRACE} has not passed"
+    return ""
+
+
+async def _abort_stranded_handovers(node: Node) -> None:
+    """Abort the handovers that their targets cannot finish, so that the containers can start again."""
+    view = node.store.view()
+    for id, pending in [(id, record) for id, record in view.all(HANDOVERS) if not record.error]:
+        if node.log.liveness().get(pending.target, math.inf) > OFFLINE_AFTER:
+            await handover.abort(node, id, pending, f"{name_of(view, pending.target)} is offline")
+        elif pending.target in node.log.stuck_members():
+            await handover.abort(node, id, pending, f"{name_of(view, pending.target)} cannot write to its disk")
+        elif reason := db.handover_obstacle(view, id, pending.source):
+            await handover.abort(node, id, pending, reason)
+
+
+async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
+    """Request the handover of each protected container whose pool has failed.
+
+    Args:
+        attempts: The time of each recent request, by container ID. It is updated.
+    """
+    now = trio.current_time()
+    for id in [id for id, at in attempts.items() if now - at > _HANDOVER_RETRY]:
+        del attempts[id]
+    for key, lease in node.store.view().all(LEASES):
+        member = int(key)
+        for id in lease.containers if lease.state == "active" and node.members.failed_pools(member) else ():
+            view = node.store.view()
+            if id in attempts or pending_handover(view, id) or db.handover_obstacle(view, id, member):
+                continue
+            if pool := policy.failed_pool(expand(view, id), node.members, member):
+                attempts[id] = now
+                with suppress(Invalid):  # The container's status says why no member can take it.
+                    planned = handover.plan(node, id, f'its storage pool "{pool}" had failed', accepts_loss=True)
+                    await handover.request(node, id, planned, "leader")

@@ -13,6 +13,7 @@ from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover.records import SCHEMA_VERSION
 from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand
 from lxdnode.node.members import db as member_db
+from lxdnode.node.members.members import Members
 from lxdnode.node.networks.records import find_bridge
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
@@ -69,10 +70,24 @@ def volume_disks(instance: Expanded) -> Iterator[tuple[str, Mapping[str, str]]]:
             yield name, device
 
 
+def pools_of(instance: Expanded) -> set[str]:
+    """Return the names of the pools that have a container's root disk and attached volumes."""
+    return {instance.container.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
+
+
+def failed_pool(instance: Expanded, members: Members, member: int) -> str:
+    """Return the name of a pool that a container needs and that has failed on a member, or ""."""
+    return min(pools_of(instance).intersection(members.failed_pools(member)), default="")
+
+
+def should_run(instance: Expanded) -> bool:
+    """Return whether a container was last running, and has not been stopped by a client or by itself."""
+    return instance.status.volatile.get("volatile.last_state.power") == "RUNNING"
+
+
 def needs_replica(view: View, instance: Expanded) -> bool:
     """Return whether any of a container's volumes is not on shared storage."""
-    pools = {instance.container.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
-    return any(is_replicated(view, pool) for pool in pools)
+    return any(is_replicated(view, pool) for pool in pools_of(instance))
 
 
 def workload(instance: Expanded) -> placement.Workload:

@@ -1,4 +1,4 @@
-"""Database records of leases, standby replicas and diverged data. They need schema version 4."""
+"""Database records of leases, standby replicas, handovers, past failovers and diverged data."""
 
 from collections.abc import Iterator
 from typing import Literal
@@ -7,6 +7,7 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.store.tables import Record, Table, View
 
 SCHEMA_VERSION = 4
+HANDOVER_SCHEMA_VERSION = 5
 FAILING_OVER = "failover"
 """The `operation` of a container in the phase `moving` whose new member has yet to create or activate its volumes."""
 
@@ -23,6 +24,8 @@ class Lease(Record, frozen=True):
         containers: IDs of the containers that the member's fence kills. Only these can fail over.
         targets: For an expired lease, the ID of the member that is to take over each container.
         problems: For an expired lease, why each of the other containers cannot fail over.
+        awaited: IDs of the containers whose newest data was only on the member when its daemon was stopped on purpose.
+            They are fenced like the others, but fail over only by force.
     """
 
     token: str
@@ -32,6 +35,49 @@ class Lease(Record, frozen=True):
     state: Literal["active", "revoked", "expired"] = "active"
     targets: dict[str, int] = {}
     problems: dict[str, str] = {}
+    awaited: tuple[str, ...] = ()
+
+
+class Handover(Record, frozen=True):
+    """Database record of the request to fail over one container, whatever its member's lease, keyed by container ID.
+
+    While it is pending, the member `source` does not start the container. The member `target` takes over once `source`
+    has confirmed the kill, or its lease has expired.
+
+    Attributes:
+        token: Random value that identifies this request. A confirmation is valid for no other.
+        reason: Why the container fails over, as a clause.
+        accepts_loss: Go ahead even if the replica cannot be brought up to date.
+        error: Why the handover was aborted, or "" while it is pending.
+    """
+
+    token: str
+    source: int
+    target: int
+    reason: str
+    accepts_loss: bool = False
+    error: str = ""
+
+
+class PastFailover(Record, frozen=True):
+    """Database record of a container's latest failover, keyed by container ID.
+
+    Attributes:
+        count: Number of failovers that the container has had.
+        at: Unix time of the takeover.
+        source: ID of the former member.
+        lost_since: Unix time from which any writes on the former member are missing, or 0 if none are.
+        last_used_at: That of the container's status at the takeover. While they are equal, it has not started since.
+        tried: IDs of the members that have taken the container over since its last start.
+    """
+
+    count: int
+    at: float
+    source: int
+    reason: str
+    lost_since: float
+    last_used_at: float
+    tried: tuple[int, ...]
 
 
 class VolumeRef(Record, frozen=True):
@@ -81,13 +127,17 @@ class Replica(Record, frozen=True):
 class Divergence(Record, frozen=True):
     """Database record of the volumes that a failover left on a member, keyed by member ID and a random ID.
 
-    When the member returns, it appends `suffix` to their names and deletes this record.
+    When the member returns, it deletes them if they equal the replica, and otherwise appends `suffix` to their names.
+    It then deletes this record.
 
     Attributes:
         container: ID of the container.
         name: Its qualified name at the time.
         suffix: It ends with the UTC time of the failover.
         backups: Names of the container's backups there, by ID. They have no other record any longer.
+        copies: Names of the replica's copies from which the container was taken over, by volume ID.
+        states: By volume ID, the keys that described the files on this member, as in `Copy.state`. It is empty if
+            the files must not be fetched, because the member had not finished a takeover itself.
     """
 
     container: str
@@ -95,11 +145,21 @@ class Divergence(Record, frozen=True):
     suffix: str
     volumes: tuple[VolumeRef, ...] = ()
     backups: dict[str, str] = {}
+    copies: dict[str, str] = {}
+    states: dict[str, dict[str, str]] = {}
 
 
 LEASES = Table("leases", Lease)
 REPLICAS = Table("replicas", Replica)
 DIVERGENCES = Table("divergences", Divergence)
+HANDOVERS = Table("handovers", Handover)
+FAILOVERS = Table("failovers", PastFailover)
+
+
+def pending_handover(view: View, id: str) -> Handover | None:
+    """Return a container's handover, unless there is none or it was aborted."""
+    handover = view.get(HANDOVERS, id)
+    return handover if handover and not handover.error else None
 
 
 def replicas_of(view: View, id: str) -> Iterator[tuple[int, Replica]]:

@@ -14,13 +14,13 @@ from functools import partial
 import msgspec
 import trio
 
-from lxdnode.drivers.storage import registry
-from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage import registry, rsync
+from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents, placement
 from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import REPLICAS, Copy, Replica, VolumeRef, replicas_of
+from lxdnode.node.instances.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS, SCHEDULED, STATE_CHANGES
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.runner import Runner
@@ -81,8 +81,8 @@ class Replication:
         self._limiter = trio.CapacityLimiter(_MAX_TRANSFERS)
         self._offered: dict[str, ReplicaRequest] = {}
 
-    async def replicate(self, id: str) -> None:
-        """Bring a container's replica up to date with its present state, choosing a standby if necessary."""
+    async def replicate(self, id: str) -> float:
+        """Bring a container's replica up to date, choosing a standby if necessary. Return its new `taken_at`."""
         node = self._node
         async with node.locks.hold(_SENT + id, "replicate"), self._limiter:
             await node.store.confirm()
@@ -94,7 +94,7 @@ class Replication:
                 with node.locks.session(id, _COMPATIBLE):
                     await self._request(id, standby, request)
                     await self._prune(id, request.replica)
-                    return
+                    return request.replica.taken_at
                 raise Interrupted("The transfer was aborted for another operation on the container")
             finally:
                 del self._offered[id]
@@ -130,9 +130,22 @@ class Replication:
 
     async def forget(self, id: str) -> None:
         """Delete the parent copies of a container that this member no longer replicates."""
+        if has_diverged(self._node.store.view(), self._node.member, id):
+            return  # `is_unchanged` needs them.
         async with self._node.locks.hold(_SENT + id, "replicate"):
             for replicas in all_replicas(self._storage):
                 await replicas.prune(_SENT + id)
+
+    async def is_unchanged(self, id: str, volume: VolumeRef, name: str) -> bool:
+        """Return whether one of a container's volumes has the same files as its parent copy `name`."""
+        driver = self._storage.driver(volume.pool)
+        ignored = (BACKUP_YAML,) if volume.kind is Kind.CONTAINER else ()
+        async with (
+            self._node.locks.hold(_SENT + id, "replicate"),
+            replicas_in(self._storage, volume.pool).opened(_SENT + id, name) as copy,
+            driver.mounted(host_volume(volume)) as path,
+        ):
+            return await rsync.is_identical(path, copy, ignored)
 
     async def _prune(self, id: str, replica: Replica) -> None:
         """Delete the local copies, except those that can be the parents of the streams that follow `replica`."""
@@ -194,7 +207,10 @@ class Replication:
     def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
         """Return the configured standby if it is usable, or else the current one, or else the best other member."""
         node, workload = self._node, policy.workload(instance)
-        obstacles = db.standby_obstacles(view, instance)
+        obstacles = db.standby_obstacles(view, instance, node.members)
+        tried = db.unstarted_on(view, instance)
+        if any(not obstacles[number] for number in (node.members.reachable() & obstacles.keys()).difference(tried)):
+            obstacles |= dict.fromkeys(obstacles.keys() & tried, "has failed to start it")
         usable = {number: member_db.name_of(view, number) for number, reason in obstacles.items() if not reason}
         reachable = node.members.reachable() & usable.keys()
         configured = next(

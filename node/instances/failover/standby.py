@@ -95,6 +95,8 @@ class Standby:
         """Check that the replica's data is present, and that the names of the container's volumes are free here."""
         copies = self._copies(instance)
         present = await self._names(instance.id, {volume.pool for volume, _copy in copies})
+        if copies != self._copies(instance):  # A replication has just replaced them.
+            return await self.check_promotable(instance)
         for volume, copy in copies:
             driver = self._storage.driver(volume.pool)
             if copy.name not in present:
@@ -102,6 +104,7 @@ class Standby:
             if await driver.has_volume(host_volume(volume)):
                 location = driver.location(host_volume(volume))
                 raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
+        return None
 
     async def promote(self, instance: Expanded) -> None:
         """Create a container's volumes from its replica, replacing those of an interrupted attempt."""

@@ -20,7 +20,8 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.failover import db, lease_db, status
 from lxdnode.node.instances.failover import lease as lease_module
 from lxdnode.node.instances.failover.lease import LeaseHolder
-from lxdnode.node.instances.failover.records import LEASES, SCHEMA_VERSION, Lease
+from lxdnode.node.instances.failover.monitor import ColdStart
+from lxdnode.node.instances.failover.records import HANDOVERS, LEASES, SCHEMA_VERSION, Handover, Lease
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
@@ -181,3 +182,41 @@ async def test_interval_that_an_earlier_release_imported_is_ignored(member: Memb
 def test_diverged_data_of_similar_long_names_stays_apart() -> None:
     names = {db.diverged_name(Kind.CONTAINER, "x" * 50 + id, id, db.diverged_suffix(0)) for id in ("1111", "2222")}
     assert [len(name) for name in names] == [63, 63]
+
+
+async def test_handover_needs_its_own_confirmation_or_an_expired_lease(member: Member) -> None:
+    pending = Handover("token", 1, 2, "a test", accepts_loss=True)
+    await member.commit(lambda tx: tx.put(HANDOVERS, "one", pending))
+    with pytest.raises(Unavailable, match="it is failing over"):
+        async with member.lease.permit(member.instance("one")):
+            pass
+
+    def outcome(tx: Tx, release: db.Release | None) -> str:
+        with pytest.raises(NodeError) as error:  # There is no replica, which is checked next.
+            db.take_over(tx, "one", instance_db.Host(2, 1, None), release)
+        return "allowed" if "replica lacks" in str(error.value) else "refused"
+
+    tx = Tx(member.store.log.state)
+    assert outcome(tx, db.Release("token")) == "allowed"
+    assert outcome(tx, db.Release("earlier")) == "refused"
+    lease_db.revoke(tx, 1, member.record().token)
+    assert outcome(tx, None) == "refused"
+    lease_db.expire(tx, 1, member.record().token)
+    assert outcome(tx, None) == "allowed"
+    db.abort_handover(tx, "one", pending, "aborted")
+    assert outcome(tx, db.Release("token")) == "refused"
+
+
+def test_only_a_member_that_is_missing_since_a_cold_start_is_awaited() -> None:
+    start = ColdStart()
+
+    def awaited(now: float) -> list[int]:
+        return [member for member in (2, 3) if start.is_awaited(member, now, grace=300)]
+
+    start.observe(2, True, {2: 0.1, 3: 2})
+    start.observe(3, True, {2: 0.1, 3: 3})
+    assert (awaited(301), awaited(303)) == ([3], [])
+    for lost_at, back_at, expected in ((400, 402, []), (500, 560, [2, 3])):  # An election, and an outage.
+        start.observe(lost_at, False, {})
+        start.observe(back_at, True, {2: 90, 3: 90})
+        assert awaited(back_at + 1) == expected
