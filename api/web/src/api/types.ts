@@ -53,6 +53,7 @@ export interface FailoverStatus {
   message: string;
   standby: string;
   replica_age: number | null;
+  last_failover?: { at: string; source: string; reason: string; lost_since: string | null } | null;
 }
 
 export interface InstanceState {

@@ -226,6 +226,43 @@ export function ReplicaAge({ status, withStandby }: { status: FailoverStatus; wi
   return withStandby ? `${age}, on ${status.standby}` : age;
 }
 
+/** When and why an instance last failed over, and what that cost. */
+export function lastFailover({ last_failover: last }: FailoverStatus): string {
+  if (!last) return "";
+  const loss = last.lost_since ? `Any writes after ${format.time(last.lost_since)} are missing` : "No data was lost";
+  return `${format.time(last.at)} from ${last.source}: ${last.reason}. ${loss}`;
+}
+
+function ForceFailover({ status }: { status: FailoverStatus }) {
+  const { name, project, location } = status;
+  return (
+    <DialogAction
+      label="Fail over"
+      name={`Fail over ${name}`}
+      title={`Fail over ${name} now?`}
+      done={`Failed over ${name}`}
+      run={({ text }) =>
+        call("POST", query(path`/1.0/instances/${name}/failover`, { project }), { accept_loss: text("loss") !== "" })
+      }
+    >
+      <p>It starts on another member as soon as it has certainly stopped on {location}.</p>
+      {status.standby && (
+        <p>
+          Replica: <ReplicaAge status={status} withStandby />
+        </p>
+      )}
+      <Select
+        label={`If ${location} cannot send the newest data`}
+        name="loss"
+        options={[
+          ["", "Do not fail over"],
+          ["accept", "Fail over, and lose the writes that the replica lacks"],
+        ]}
+      />
+    </DialogAction>
+  );
+}
+
 function Failover() {
   return (
     <Section title="Failover">
@@ -259,7 +296,9 @@ function Failover() {
               { title: "Member", text: (row) => row.location, minor: true },
               { title: "Standby", text: (row) => row.standby, minor: true },
               { title: "Replica", render: (row) => row.standby && <ReplicaAge status={row} /> },
+              { title: "Last failover", text: lastFailover, minor: true },
             ]}
+            actions={(row) => <ForceFailover status={row} />}
           />
         )}
       </Load>

@@ -10,7 +10,7 @@ import { DialogAction } from "../components/actions";
 import { Badge, Check, Empty, Facts, Input, ListInput, Load, Page, Section, Select, Tabs } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
-import { ReplicaAge } from "./Cluster";
+import { ReplicaAge, lastFailover } from "./Cluster";
 import { HistoryList } from "./History";
 import { PowerActions, isActive } from "./Instances";
 import { LatestProgress } from "./Operations";
@@ -132,6 +132,7 @@ function Overview({ instance, url }: Props) {
           ],
           ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
+          ["Last failover", failover && lastFailover(failover)],
         ]}
       />
       {instance.status === "Error" && (
