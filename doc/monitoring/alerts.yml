@@ -28,7 +28,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no quorum"
-          description: Containers keep running, but nothing can be changed through this member. Run "lxd-node cluster status" on it.
+          description: Nothing can be changed through this member, and its protected containers are killed. Run "lxd-node cluster status" on it.
 
       - alert: LxdNodeNoFailureTolerance
         expr: max by (job) (lxd_node_raft_failure_tolerance) == 0 and max by (job) (lxd_node_raft_voters) >= 3
@@ -117,7 +117,7 @@ groups:
           severity: critical
         annotations:
           summary: Storage pool {{ $labels.pool }} is unavailable on {{ $labels.instance }}
-          description: The pool is not mounted or does not respond. See the daemon's log.
+          description: The pool is not mounted, is read-only or does not respond. Run "lxd-node doctor" there.
 
       - alert: LxdNodeStoragePoolAlmostFull
         expr: lxd_node_storage_pool_usage_ratio > 0.85
@@ -147,6 +147,32 @@ groups:
         annotations:
           summary: Container {{ $labels.name }} would not fail over
           description: lxd-node failover list shows the reason.
+
+      - alert: LxdNodeContainerFailedOver
+        expr: time() - max by (job, project, name) (lxd_node_failover_last_timestamp_seconds) < 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: Container {{ $labels.name }} failed over {{ $value | humanizeDuration }} ago
+          description: lxc warning list says why, and whether writes may be missing.
+
+      - alert: LxdNodeContainerDown
+        expr: max by (job, project, name) (lxd_node_failover_down) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Container {{ $labels.name }} is down, and has not started on another member
+          description: lxd-node failover list shows the reason.
+
+      - alert: LxdNodeReplicaOld
+        expr: lxd_node_failover_replica_late == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The replica of container {{ $labels.name }} is out of date
+          description: A failover would lose more than cluster.failover.interval. lxc warning list has the replication's error.
 
       - alert: LxdNodeContainerUnreadable
         expr: lxd_node_instances_unreadable > 0
