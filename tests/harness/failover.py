@@ -16,6 +16,8 @@ from tests.harness.servers import BRIDGE, PROFILE
 
 THRESHOLD = 5
 """The shortest `cluster.healing_threshold`."""
+PATIENT = 600
+"""A threshold that no stall of a loaded machine reaches, for the tests that expect no failover."""
 FAILOVER_TIMEOUT = 40
 """Seconds within which a failover with that threshold must be complete on an idle machine."""
 
@@ -30,6 +32,7 @@ def failover_cluster(cluster: Cluster, image: bytes, threshold: int = THRESHOLD)
         cluster[1].post("/1.0/images/aliases", {"name": "bb", "target": fingerprint})
         wait_for_voters(cluster)
         set_threshold(cluster[1], threshold)
+        cluster[1].patch("/1.0", {"config": {"cluster.healing_boot_grace": "0"}})
         yield cluster
     finally:
         cluster.stop()
@@ -51,6 +54,28 @@ def set_threshold(member: Daemon, seconds: int) -> bool:
     """Set `cluster.healing_threshold`. Returns True, for `within`."""
     member.patch("/1.0", {"config": {"cluster.healing_threshold": str(seconds)}})
     return True
+
+
+def shorten_lease(api: Daemon, member: Daemon) -> None:
+    """Set the shortest threshold, and wait until a member's lease has it."""
+    set_threshold(api, THRESHOLD)
+
+    def is_short() -> bool:
+        entries = api.get("/internal/history?limit=20")["entries"]
+        changes = (change for entry in entries for change in entry["changes"])
+        leases = [change["after"] for change in changes if change["key"] == f"leases//{member.name[1:]}"]
+        return bool(leases) and leases[-1]["duration"] == THRESHOLD
+
+    within(scaled_timeout(10), "the lease is short", is_short)
+
+
+def forget_orphans(member: Daemon) -> None:
+    def forget() -> bool:
+        if names := [item["name"] for item in member.get("/internal/unknown")]:
+            member.post("/internal/unknown/forget", {"names": names})
+        return not names
+
+    within(scaled_timeout(20), "the orphans are deleted", forget)
 
 
 def status(member: Daemon, name: str) -> dict[str, Any]:

@@ -11,13 +11,12 @@ import pytest
 
 from tests.harness import failover
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.failover import PATIENT, forget_orphans, shorten_lease
 from tests.harness.servers import PREFIX
 
 NAME = f"web{os.getpid()}"
 URL = f"/1.0/instances/{NAME}"
 VOLUME = "/1.0/storage-pools/default/volumes/custom/data"
-PATIENT = 600
-"""A threshold that no stall of a loaded machine reaches, for the tests that expect no failover."""
 
 
 @pytest.fixture(scope="module")
@@ -56,19 +55,6 @@ def read(api: Daemon, path: str, url: str = URL) -> str:
 
 def replicate(api: Daemon) -> None:
     api.command("failover", "replicate", NAME)
-
-
-def shorten_lease(api: Daemon, member: Daemon) -> None:
-    """Set the shortest threshold, and wait until a member's lease has it."""
-    failover.set_threshold(api, failover.THRESHOLD)
-
-    def is_short() -> bool:
-        entries = api.get("/internal/history?limit=20")["entries"]
-        changes = (change for entry in entries for change in entry["changes"])
-        leases = [change["after"] for change in changes if change["key"] == f"leases//{member.name[1:]}"]
-        return bool(leases) and leases[-1]["duration"] == failover.THRESHOLD
-
-    within(scaled_timeout(10), "the lease is short", is_short)
 
 
 def warnings(api: Daemon) -> str:
@@ -146,15 +132,6 @@ def check_diverged_data(old: Daemon) -> None:
     old.lxc("delete", "--force", name)
     old.lxc("storage", "volume", "delete", "default", volume)
     forget_orphans(old)
-
-
-def forget_orphans(member: Daemon) -> None:
-    def forget() -> bool:
-        if names := [item["name"] for item in member.get("/internal/unknown")]:
-            member.post("/internal/unknown/forget", {"names": names})
-        return not names
-
-    within(scaled_timeout(20), "the orphans are deleted", forget)
 
 
 def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) -> None:
@@ -267,19 +244,6 @@ def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Da
         for other in cluster.members[1:]:
             other.signal(signal.SIGCONT)
     assert failover.wait_running(web, NAME) == "m1"
-
-
-@pytest.mark.slow
-def test_clean_shutdown_fails_over_without_loss(cluster: Cluster, web: Daemon) -> None:
-    write(web, "/root/note", "last write")
-    shorten_lease(web, cluster[1])
-    cluster[1].command("shutdown")
-    assert failover.wait_running(web, NAME, not_on=cluster[1]) == "m2"
-    failover.set_threshold(web, PATIENT)
-    assert read(web, "/root/note") == "last write"
-    cluster[1].start().wait_ready()
-    within(scaled_timeout(20), "the data is set aside", lambda: "-diverged-" in warnings(cluster[1]))
-    forget_orphans(cluster[1])
 
 
 @pytest.mark.slow

@@ -78,6 +78,29 @@ def test_promtool_accepts_the_rules() -> None:
     assert f"{len(RULES)} rules found" in run("promtool", "check", "rules", str(SHIPPED / "alerts.yml"))
 
 
+@pytest.mark.parametrize(
+    ("alert", "metric", "values"),
+    [
+        ("LxdNodeContainerFailedOver", "lxd_node_failover_last_timestamp_seconds", "60x120"),
+        ("LxdNodeReplicaOld", "lxd_node_failover_replica_late", "1x60 0x60"),
+        ("LxdNodeContainerDown", "lxd_node_failover_down", "1x60 0x60"),
+    ],
+)
+def test_failover_alert_fires_and_ends(alert: str, metric: str, values: str, tmp_path: Path) -> None:
+    firing = f'count(ALERTS{{alertname="{alert}", alertstate="firing", name="db"}})'
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": f'{metric}{{job="lxd-node", name="db", project="shop"}}', "values": values}],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": "10m", "exp_samples": [{"labels": "{}", "value": 1}]},
+            {"expr": firing, "eval_time": "90m", "exp_samples": []},
+        ],
+    }
+    file = tmp_path / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(SHIPPED / "alerts.yml")], "tests": [case]}))
+    run("promtool", "test", "rules", str(file))
+
+
 def test_rules_and_dashboard_use_only_defined_metrics() -> None:
     text = " ".join([*QUERIES, *(rule["expr"] for rule in RULES)])
     used = {name.removesuffix("_bucket") for name in re.findall(r"\b(?:lxd|process)_\w+", text)}

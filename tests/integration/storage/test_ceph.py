@@ -353,13 +353,20 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
             within(300, "c1 runs again", lambda: pool.two.get(C1)["status"] == "Running")
     finally:
         pool.one.signal(signal.SIGCONT)
-    failover.set_threshold(pool.two, 0)
+    failover.set_threshold(pool.two, failover.PATIENT)
     assert len(observer.seen) == 2 and not observer.overlaps
     assert len(clients.intersection(pool.ceph.run("ceph", "osd", "blocklist", "ls").split())) == 2
     assert read(pool.two) == pool.two.request("GET", f"{C1}/files?path=/data/note")[2].decode() == "kept"
     within(60, "the old member releases the volume", lambda: not (pool.one.directory / "containers/c1").is_symlink())
+    former = failover.wait_protected(pool.two, "c1")["location"]
+    pool.two.call("POST", f"{C1}/files?path=/data/note", b"never synced")
+    pool.two.call("POST", f"{C1}/failover", {}, timeout=300)
+    assert pool.two.get(C1)["location"] != former
+    assert pool.two.request("GET", f"{C1}/files?path=/data/note")[2] == b"never synced"
+    failover.set_threshold(pool.two, 0)
     pool.two.put(f"{C1}/state", {"action": "stop", "force": True})
-    move(pool.one, pool.one)
+    if pool.two.get(C1)["location"] != pool.one.name:
+        move(pool.one, pool.one)
     start(pool.one)
     pool.one.post(f"{C1}/exec", {"command": ["sh", "-c", "echo -n back > /data/note; sync"]})
     assert pool.one.request("GET", f"{C1}/files?path=/data/note")[2] == b"back"

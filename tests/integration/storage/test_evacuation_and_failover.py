@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness import failover
-from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.namespaces import run
 from tests.harness.pools import C1, check_evacuation, create, read, start, write
 from tests.harness.requirements import require_thin_pools, require_zfs
 from tests.harness.servers import PREFIX, _import_image
@@ -67,7 +68,19 @@ def test_container_is_evacuated_and_fails_over(members: Cluster) -> None:
     script = "echo -n ' and written' | tee -a /root/note >> /data/note; cat /root/note /data/note"
     assert api.lxc("exec", "c1", "--", "sh", "-c", script).stdout == b"replicated and written" * 2
     assert failover.wait_protected(api, "c1")["standby"] == "m3"
+    check_read_only_zpool(api)
     api.put(C1, {"restore": "s1"})
     assert read(api) == "in the snapshot"
     api.lxc("delete", "--force", "c1")
     within(30, "the fence has exited", lambda: not failover.fence_processes(members[2]))
+
+
+def check_read_only_zpool(api: Daemon) -> None:
+    """The container leaves m2 for m3, with the writes that its replica lacks."""
+    api.call("POST", f"{C1}/files?path=/data/note", b"newest")
+    run("zfs", "set", "readonly=on", f"{PREFIX}m2")
+    try:
+        within(60, "m3 runs c1", lambda: {"location": "m3", "status": "Running"}.items() <= api.get(C1).items())
+    finally:
+        run("zfs", "inherit", "readonly", f"{PREFIX}m2")
+    assert api.lxc("exec", "c1", "--", "sh", "-c", "touch /data/new && cat /data/note").stdout == b"newest"

@@ -1,0 +1,385 @@
+"""What each kind of failure costs a service in a restricted project, counted in rows that it has acknowledged.
+
+The replica is made before the first row, so a failover to it alone would lose them all.
+"""
+
+import json
+import os
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.storage.btrfs import subvolumes
+from tests.harness import failover
+from tests.harness.crash.disk_faults import fill
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.metrics import scrape
+from tests.harness.namespaces import run
+from tests.harness.servers import PREFIX
+from tests.harness.workloads import rows
+
+pytestmark = pytest.mark.slow
+
+NAME = f"db{os.getpid()}"
+PROJECT = "shop"
+PROTECTED = {"cluster.failover": "true", "cluster.failover.standby": "m2", "cluster.failover.interval": "3600"}
+VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+
+
+def url(resource: str = "") -> str:
+    return f"/1.0/instances/{NAME}{resource}?project={PROJECT}"
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
+    """Three members. The state directory of m1 can be filled, and its loop files are on ext4 and can be broken."""
+    created = Cluster(directory / "c", 3, PREFIX + "d")
+    state = created[1].directory
+    disks = directory / "disks"
+    with ExitStack() as stack:
+        run("mkfs.ext4", "-q", f"{disks}.img", "8G")
+        for point, source in (
+            (state, ("-t", "tmpfs", "-o", "size=64m,mode=711", "state")),
+            (disks, ("-o", "loop", f"{disks}.img")),
+        ):
+            point.mkdir(parents=True)
+            run("mount", *source, str(point))
+            stack.callback(run, "umount", "--lazy", str(point))
+        (state / "disks").symlink_to(disks)
+        stack.enter_context(failover.failover_cluster(created, image, failover.PATIENT))
+        config = {"restricted": "true", "restricted.devices.proxy": "allow", "restricted.cluster.target": "allow"}
+        config |= {"features.images": "false", "restricted.snapshots": "allow"}
+        created[1].post("/1.0/projects", {"name": PROJECT, "config": config})
+        yield created
+
+
+@dataclass
+class Service:
+    """A protected container that starts on m1, with m2 as its standby, and its client. `api` is m3."""
+
+    api: Daemon
+    writer: rows.Writer
+
+    def status(self) -> dict[str, Any]:
+        return failover.status(self.api, NAME)
+
+    def wait_for_status(self, status: str, text: str) -> None:
+        def matches() -> bool:
+            current = self.status()
+            assert current["status"] == status and text in current["message"], current
+            return True
+
+        within(scaled_timeout(failover.FAILOVER_TIMEOUT), text, matches)
+
+    def missing_on(self, member: str) -> set[int]:
+        """Wait until the service stores rows on a member, and return the acknowledged ones that it lacks."""
+        self.writer.wait_for_rows(member)
+        within(scaled_timeout(30), "it is running", lambda: self.api.get(url())["status"] == "Running")
+        return self.writer.missing(self.api, NAME, PROJECT)
+
+    def command(self, *argv: str) -> str:
+        return self.api.command("failover", *argv, "--project", PROJECT, NAME).stdout.decode()
+
+
+@pytest.fixture
+def service(cluster: Cluster) -> Iterator[Service]:
+    api = cluster[3]
+    failover.wait_for_voters(cluster)
+    api.post(f"{VOLUMES}?project={PROJECT}&target=m1", {"name": "data"})
+    devices = {
+        "root": {"type": "disk", "pool": "default", "path": "/"},
+        "data": {"type": "disk", "pool": "default", "source": "data", "path": "/data"},
+        "port": rows.PROXY,
+    }
+    spec = {"name": NAME, "source": {"type": "image", "alias": "bb"}, "config": PROTECTED, "devices": devices}
+    api.post(f"/1.0/instances?project={PROJECT}&target=m1", spec)
+    api.call("POST", url("/files") + "&path=/sbin/init", rows.INIT)
+    failover.wait_protected(api, NAME)
+    api.put(url("/state"), {"action": "start"})
+    api.post(url("/replica"), None)
+    with failover.CopyObserver(f"{PROJECT}_{NAME}") as observer, rows.Writer(cluster) as writer:
+        writer.wait_for_rows("m1")
+        yield Service(api, writer)
+    assert observer.seen and not observer.overlaps
+    for member in cluster.members:
+        if member.process and member.process.poll() is not None:
+            member.start()
+    for member in cluster.members:
+        member.wait_ready()
+    if len(cluster.members) == 3:
+        configure(api, threshold=failover.PATIENT, boot_grace=0, restart_grace=120)
+        wait_for_cleanup(cluster)
+        within(scaled_timeout(30), "deletion", lambda: api.lxc("delete", "--force", "--project", PROJECT, NAME))
+        api.delete(f"{VOLUMES}/data?project={PROJECT}")
+        for member in cluster.members:
+            failover.forget_orphans(member)
+
+
+def configure(api: Daemon, **seconds: int) -> None:
+    config = {f"cluster.healing_{key}": str(value) for key, value in seconds.items()}
+    within(scaled_timeout(30), "a commit", lambda: api.patch("/1.0", {"config": config}) or True)
+
+
+def make_large_change(api: Daemon) -> None:
+    """Use up the space that a member with a full disk frees by deleting its history."""
+    api.patch("/1.0/profiles/default", {"description": os.urandom(20_000).hex()})
+
+
+def wait_for_cleanup(cluster: Cluster) -> list[str]:
+    """Wait until only one member has the container's volumes, and return the names of all orphaned volumes."""
+
+    def is_clean() -> bool:
+        paths = (f"containers/{PROJECT}_{NAME}", f"custom/{PROJECT}_data")
+        pools = [member.mounted / "storage-pools/default" for member in cluster.members]
+        return all(sum((pool / path).exists() for pool in pools) == 1 for path in paths)
+
+    within(scaled_timeout(60), "the old data is deleted or set aside", is_clean)
+    return [item["name"] for member in cluster.members for item in member.get("/internal/unknown")]
+
+
+def warnings(api: Daemon) -> str:
+    return json.dumps([item for item in api.get("/1.0/warnings?recursion=1") if item["status"] == "new"])
+
+
+@contextmanager
+def read_only_pool(member: Daemon, *, is_readable: bool) -> Iterator[None]:
+    """Turn a member's default pool read-only, and switch the host off after the block.
+
+    Args:
+        is_readable: Remount the pool. Otherwise its disk fails all writes, after which btrfs fails some reads too.
+    """
+    assert member.process is not None
+    file = str(member.directory / "disks/default.img")
+    pool = member.mounted / "storage-pools/default"
+    in_kernel = Path("/sys/fs/btrfs", subvolumes.file_system(pool))
+    enter = ("nsenter", "--target", str(member.process.pid), "--mount")
+    script = 'mount -o remount,ro "$0"' if is_readable else 'chattr +i "$1"; touch "$0"; sync -f "$0"'
+
+    def is_read_only() -> bool:
+        run(*enter, "sh", "-c", script, str(member.directory / "storage-pools/default"), file, check=False)
+        return bool(os.statvfs(pool).f_flag & os.ST_RDONLY)
+
+    try:
+        within(scaled_timeout(30), "the pool is read-only", is_read_only)
+        yield
+    finally:
+        failover.power_off(member)
+        run("chattr", "-i", file)
+        within(scaled_timeout(30), "the kernel has released the pool", lambda: not in_kernel.exists())
+
+
+def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_rows(
+    cluster: Cluster, service: Service
+) -> None:
+    full = cluster[1]
+    while (leader := cluster.leader()) is not full:
+        leader.kill()
+        leader.start().wait_ready()
+        failover.wait_for_voters(cluster)
+    fence = Fence(full.directory)
+    ballast = fill(full)
+    try:
+
+        def is_deposed() -> bool:
+            make_large_change(service.api)
+            return service.api.get("/internal/cluster/status")["leader"] in ("m2", "m3")
+
+        within(scaled_timeout(30), "m1 gives up its leadership", is_deposed)
+        configure(service.api, threshold=failover.PATIENT + 1)
+        deadline = fence.deadline
+        within(scaled_timeout(30), "m1 renews its lease", lambda: fence.deadline > deadline + 2)
+        service.writer.wait_for_rows("m1")
+        assert "with all of its data" in service.command("force", "--yes")
+        assert not service.missing_on("m2")
+    finally:
+        ballast.unlink()
+
+
+def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, service: Service) -> None:
+    failover.shorten_lease(service.api, cluster[1])
+    ballast = fill(cluster[1])
+    try:
+
+        def is_full() -> bool:
+            make_large_change(service.api)
+            return cluster[1].request("GET", "/readyz")[2] == b"disk full\n"
+
+        within(scaled_timeout(30), "m1 is full", is_full)
+        cluster[1].signal(signal.SIGSTOP)
+        try:
+            service.wait_for_status("Failing over", "does not renew its lease")
+        finally:
+            cluster[1].signal(signal.SIGCONT)
+        configure(service.api, threshold=failover.PATIENT)
+        assert not service.missing_on("m2")
+        assert service.status()["last_failover"]["lost_since"] is None
+    finally:
+        ballast.unlink()
+
+
+def test_restarted_daemon_answers_only_when_it_knows_the_state(cluster: Cluster, service: Service) -> None:
+    owner = cluster[1]
+    pid = service.api.get(url("/state"))["pid"]
+    command = {"command": ["true"], "wait-for-websocket": False}
+    requests: tuple[Callable[[], bool], ...] = (
+        lambda: owner.get(url("/state"))["pid"] == pid,
+        lambda: owner.get(f"/1.0/instances?recursion=2&project={PROJECT}")[0]["state"]["pid"] == pid,
+        lambda: owner.post(url("/exec"), command)["metadata"]["return"] == 0,
+    )
+    for is_running in requests:
+        owner.terminate()
+        owner.start().wait_ready_without_quorum()
+        assert is_running()
+        owner.wait_ready()
+    assert not service.missing_on("m1")
+
+
+def test_drained_member_is_stopped_without_loss(cluster: Cluster, service: Service) -> None:
+    """`systemctl stop lxd-node` takes these steps."""
+    service.api.post(url("/snapshots"), {"name": "kept"})
+    cluster[1].command("failover", "drain")
+    cluster[1].terminate()
+    assert not service.missing_on("m2")
+    assert len(service.api.get(url("/snapshots"))) == 1
+    assert "No data was lost" in warnings(service.api)
+    cluster[1].start().wait_ready()
+    assert wait_for_cleanup(cluster) == []
+
+
+def test_terminated_daemon_is_fenced_and_awaited(cluster: Cluster, service: Service) -> None:
+    configure(service.api, restart_grace=failover.THRESHOLD + 1)
+    failover.shorten_lease(service.api, cluster[1])
+    cluster[1].terminate()
+    service.wait_for_status("Unprotected", "stopped on purpose, and the replica lacks the latest writes")
+    assert not failover.running_copies(f"{PROJECT}_{NAME}")
+    assert scrape(cluster.leader()).value("lxd_node_failover_down", name=NAME) == 1
+    with pytest.raises(ApiError, match="m1 is offline. To accept a loss"):
+        service.api.post(url("/failover"), {})
+    configure(service.api, threshold=failover.PATIENT)
+    cluster[1].start().wait_ready()
+    assert not service.missing_on("m1")
+
+
+def test_forced_failover_waits_for_the_fence_and_reports_the_loss(cluster: Cluster, service: Service) -> None:
+    configure(service.api, restart_grace=failover.THRESHOLD + 1)
+    failover.shorten_lease(service.api, cluster[1])
+    service.command("replicate")
+    replicated = set(service.writer.acknowledged[:5])
+    service.writer.wait_for_rows("m1")
+    cluster[1].terminate()
+    configure(service.api, threshold=failover.PATIENT)
+    output = service.command("force", "--yes")
+    assert "seconds will be missing" in output and "is now on m2, with the replica's data" in output
+    missing = service.missing_on("m2")
+    assert missing and not missing & replicated
+    assert "are missing" in warnings(service.api)
+    metrics = scrape(cluster[2])
+    assert metrics.value("lxd_node_failovers_total", name=NAME) == 1
+    assert metrics.value("lxd_node_failover_last_timestamp_seconds", name=NAME)
+    cluster[1].start().wait_ready()
+    wait_for_cleanup(cluster)
+    [kept] = cluster[1].mounted.glob("storage-pools/default/custom/*-diverged-*/rows")
+    assert missing <= set(map(int, kept.read_bytes().split()))
+
+
+def test_host_that_boots_late_after_a_power_cut_is_awaited(cluster: Cluster, service: Service) -> None:
+    configure(service.api, boot_grace=600)
+    failover.shorten_lease(service.api, cluster[1])
+    for member in cluster.members:
+        member.signal(signal.SIGSTOP)
+    for member in cluster.members:
+        failover.power_off(member)
+    for member in cluster.members[1:]:
+        member.start()
+    service.wait_for_status("Unprotected", "it may still be booting")
+    configure(service.api, threshold=failover.PATIENT)
+    cluster[1].start().wait_ready()
+    assert not service.missing_on("m1")
+
+
+def test_clean_shutdown_loses_nothing_and_leaves_no_diverged_data(cluster: Cluster, service: Service) -> None:
+    configure(service.api, boot_grace=600)  # It does not apply to a member that has been seen.
+    failover.shorten_lease(service.api, cluster[1])
+    cluster[1].command("shutdown")
+    configure(service.api, threshold=failover.PATIENT)
+    assert not service.missing_on("m2")
+    cluster[1].start().wait_ready()
+    assert wait_for_cleanup(cluster) == []
+
+
+def test_container_leaves_a_read_only_pool_with_all_rows(cluster: Cluster, service: Service) -> None:
+    api = service.api
+    api.post("/1.0/storage-pools", {"name": "healthy", "driver": "btrfs"})
+    api.lxc("launch", "bb", "other", "--target", "m1", "--storage", "healthy", "--config", "cluster.failover=true")
+    pid = api.get("/1.0/instances/other/state")["pid"]
+    with read_only_pool(cluster[1], is_readable=True):
+        assert not service.missing_on("m2")
+        assert cluster[1].request("GET", "/readyz")[::2] == (503, b"storage pool failed\n")
+        metrics = scrape(cluster[1])
+        assert [metrics.value("lxd_node_storage_pool_up", pool=pool) for pool in ("default", "healthy")] == [0, 1]
+        assert "has become read-only" in warnings(api)
+        assert failover.wait_protected(api, NAME)["standby"] == "m3"
+        assert api.get("/1.0/instances/other/state")["pid"] == pid
+        api.lxc("delete", "--force", "other")
+
+
+def test_container_fails_over_after_a_failed_evacuation(cluster: Cluster, service: Service) -> None:
+    """Its standby is out of service at first, so that it is still on the failed pool when the host is switched off."""
+    api = service.api
+    service.command("replicate")
+    replicated = set(service.writer.acknowledged[:5])
+    for name in ("m3", "m2"):
+        api.post(f"/1.0/cluster/members/{name}/state", {"action": "evacuate"})
+    with read_only_pool(cluster[1], is_readable=False):
+        service.wait_for_status("Unprotected", 'its storage pool "default" has failed, but its standby m2 is evacuated')
+        assert scrape(cluster[1]).value("lxd_node_failover_protected", name=NAME) == 0
+        with pytest.raises(ApiError, match="Failed to evacuate"):
+            api.post("/1.0/cluster/members/m1/state", {"action": "evacuate", "mode": "migrate"})
+        failover.shorten_lease(api, cluster[1])
+    configure(api, threshold=failover.PATIENT)
+    for name in ("m2", "m3"):
+        api.post(f"/1.0/cluster/members/{name}/state", {"action": "restore"})
+    assert not service.missing_on("m2") & replicated
+    cluster[1].start().wait_ready().post("/1.0/cluster/members/m1/state", {"action": "restore"})
+
+
+def test_container_that_does_not_start_after_a_takeover_moves_on(cluster: Cluster, service: Service) -> None:
+    api = service.api
+    api.lxc("launch", "bb", "squatter", "--target", "m2")
+    api.patch("/1.0/instances/squatter", {"devices": {"port": rows.PROXY}})
+    api.post(url("/failover"), {})
+    status = service.status()
+    assert status["location"] != "m2" and status["last_failover"]["count"] == 2
+    assert not service.missing_on(status["location"])
+    api.lxc("delete", "--force", "squatter")
+
+
+def test_removed_member_does_not_start_what_has_failed_over(cluster: Cluster, service: Service) -> None:
+    """This test comes last, because it removes a member."""
+    api = service.api
+    removed = cluster[1]
+    api.lxc("launch", "bb", "plain", "--target", "m1")
+    api.patch(url(), {"config": {"boot.autostart": "true", "boot.autostart.priority": "9"}})
+    failover.shorten_lease(api, removed)
+    failover.power_off(removed)
+    configure(api, threshold=failover.PATIENT)
+    service.writer.wait_for_rows("m2")
+    within(scaled_timeout(30), "m1 is removed", lambda: api.delete("/1.0/cluster/members/m1?force=1") or True)
+    del cluster.members[0]
+    try:
+        removed.start()
+        within(scaled_timeout(60), "m1 leaves", lambda: removed.command("cluster", "leave"))
+        removed.wait_ready()
+        within(scaled_timeout(30), "the fence has exited", lambda: not failover.fence_processes(removed))
+        failover.power_off(removed)
+        removed.start().wait_ready()
+        assert removed.get("/1.0/instances/plain/state")["status"] == "Running"
+        assert removed.get(url("/state"))["status"] == "Stopped"
+    finally:
+        removed.stop()
