@@ -319,13 +319,10 @@ class RawNode:
             for member in self.removals.take_removal_notices():
                 outbox.append((member, {"type": "removed", "term": self.core.term}))
         else:
-            is_starting = self._syncing is STARTUP_SYNC
-            early = () if is_starting and not self.disk_full else _NEED_NO_DURABLE_VOTE
+            early = () if self._syncing is STARTUP_SYNC and not self.disk_full else _NEED_NO_DURABLE_VOTE
             if not self.disk_full and len(outbox) <= 1000:  # Otherwise this may take long, and all are resent anyway.
                 self._outbox = [(to, message) for to, message in outbox if message["type"] not in early]
             outbox = [(to, message) for to, message in outbox if message["type"] in early]
-            if is_starting:  # The log that was loaded may exist only in the page cache.
-                outbox = [(to, message | {"success": False}) for to, message in outbox]
         for member, message in outbox:
             if member in self.connected:
                 self._deliver(member, message)

@@ -271,7 +271,7 @@ class RaftLog:
 
     @property
     def vote_is_durable(self) -> bool:
-        """Whether the current term and vote are on disk. No message may be sent until they are."""
+        """Whether the current term and vote are on disk. No vote may be sent or requested until they are."""
         return self._votes_durable == self._vote_changes
 
     @property
