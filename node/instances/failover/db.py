@@ -196,7 +196,9 @@ def _check_owner(view: View, id: str, member: int) -> None:
 
 
 def remove_member(tx: Tx, number: int) -> None:
-    """Delete the lease of a removed member, and the records of its replicas and diverged data."""
+    """Delete the lease of a removed member, and the records of its replicas, handovers and diverged data."""
+    for id in [id for id, handover in tx.peek.all(HANDOVERS) if handover.source == number]:
+        tx.delete(HANDOVERS, id)
     for id in tx.state.groups(REPLICAS.name):
         if tx.peek.get(REPLICAS, str(number), id):
             tx.delete(REPLICAS, str(number), id)
