@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.block import loop_device
 from tests.harness.cgroups import cgroups_of
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.pools import (
     C1,
     check_refresh_of_copy,
@@ -150,6 +150,11 @@ def lv_report(volume: str, fields: str, *options: str) -> list[str]:
     return subprocess.check_output(command, text=True).split()
 
 
+def wait_until_released(group: str) -> None:
+    """Wait until no pool claims a volume group. A slow deletion continues after its response."""
+    within(30, "the volume group is released", lambda: not lv_report(group, "vg_tags"))
+
+
 @pytest.mark.extension("storage_lvm_use_thinpool", "storage_lvm_stripes", "storage_lvm_thinpool_metadata_size")
 def test_stripes_and_metadata_size_in_a_shared_volume_group(server: Daemon, tmp_path: Path) -> None:
     require_thin_pools()
@@ -170,9 +175,11 @@ def test_stripes_and_metadata_size_in_a_shared_volume_group(server: Daemon, tmp_
                 [name] = set(lv_report(group, "lv_name")) - {"foreign"}
                 assert lv_report(f"{group}/{name}", "segtype,stripes,stripe_size") == expected
                 server.delete(f"{pools}/striped/volumes/custom/data")
+        wait_until_released(group)
         with temporary_pool(server, "striped", "lvm", shared | {"lvm.thinpool_metadata_size": "24MiB"}):
             assert lv_report(f"{group}/LXDThinPool", "lv_metadata_size") == [str(24 << 20)]
             assert lv_report(f"{group}/LXDThinPool_tdata", "stripes", "--all")[0] == "2"
             with pytest.raises(ApiError, match="no stripes of its own"):
                 server.post(f"{pools}/striped/volumes/custom", {"name": "data", "config": {"lvm.stripes": "2"}})
+        wait_until_released(group)
         assert lv_report(group, "lv_name") == ["foreign"]
