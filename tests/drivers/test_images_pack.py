@@ -1,6 +1,7 @@
 """Packing a volume into a complete, reproducible image that the regular image code can read."""
 
 import os
+import struct
 import time
 from pathlib import Path
 
@@ -64,6 +65,16 @@ async def test_pack_unshifts_owners(volume: Path, tmp_path: Path) -> None:
     result = [(target / "rootfs" / path).lstat() for path in ("", "file", "link")]
     assert [(one.st_uid, one.st_gid) for one in result] == [(0, 0), (1000, 5), (7, 65_534)]
     assert (volume / "rootfs/file").stat().st_uid == 101_000
+
+
+@pytest.mark.parametrize("compressor", ["gzip", "squashfs"])
+async def test_pack_unshifts_capabilities(volume: Path, tmp_path: Path, compressor: str) -> None:
+    net_raw = struct.pack("<4I", 1 << 13, 0, 0, 0)
+    os.setxattr(volume / "rootfs/file", "security.capability", b"\1\0\0\3" + net_raw + struct.pack("<I", 100_000))
+    (tmp_path / "image").write_bytes(await packed(volume, compressor, Range(100_000, 65_536).full_map()))
+    (tmp_path / "target").mkdir()
+    await unpack(tmp_path / "image", tmp_path / "target")
+    assert os.getxattr(tmp_path / "target/rootfs/file", "security.capability") == b"\1\0\0\2" + net_raw
 
 
 async def test_pack_is_reproducible(volume: Path) -> None:

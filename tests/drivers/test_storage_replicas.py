@@ -13,6 +13,7 @@ from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.registry import find, replicas_of
 from lxdnode.drivers.storage.replicas import Replicas
+from tests.harness.fs_compare import sample_acl
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 
@@ -92,6 +93,25 @@ async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(p
     async with there.mounted(SNAPSHOT) as snapshot:
         assert (snapshot / "note").read_text() == "snapshot"
     assert set(await there.list_local_volumes()) == {C1, SNAPSHOT}
+
+
+@pytest.mark.parametrize("pools", ["btrfs"], indirect=True)
+async def test_files_do_not_inherit_the_default_acl_of_the_top_directory(pools: list[Driver]) -> None:
+    here, there = pools
+    path = await here.create_volume(C1)
+    (path / "plain").mkdir()
+    attribute = "system.posix_acl_default"
+    for parent, name in ("", "none"), ("none", "added"), ("added", "kept"), ("kept", "removed"):
+        if name == "added":
+            os.setxattr(path, attribute, sample_acl())
+        elif name == "removed":
+            os.removexattr(path, attribute)
+        (path / "plain" / name).touch()
+        await transfer(pools, C1, name, parent)
+        await replicas(there).promote("in", name, C2)
+        assert os.listxattr(there.path(C2)) == os.listxattr(path)
+        assert os.listxattr(there.path(C2) / "plain" / name) == []
+        await there.delete_volume(C2)
 
 
 async def test_unrelated_parent_leads_to_a_complete_stream(pools: list[Driver]) -> None:

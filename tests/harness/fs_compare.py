@@ -46,7 +46,7 @@ def create_sample_tree(folder: Path) -> None:
     (folder / "shared").mkdir()
     (folder / "shared").chmod(0o1777)
     for name, attribute in [("own", _ACL), ("shared", _DEFAULT_ACL)]:
-        os.setxattr(folder / name, attribute, _acl())
+        os.setxattr(folder / name, attribute, sample_acl())
     with open(folder / "sparse", "wb") as file:
         file.seek(1 << 20)
         file.write(b"x" * 4096)
@@ -59,7 +59,7 @@ def create_sample_tree(folder: Path) -> None:
         os.utime(path, ns=(_MTIME_NS, _MTIME_NS), follow_symlinks=False)
 
 
-def _acl() -> bytes:
+def sample_acl() -> bytes:
     """Return an ACL that lets user 1234 and the owning group read, but not others."""
     entries = ((1, 6, _NOBODY), (2, 4, 1234), (4, 4, _NOBODY), (16, 4, _NOBODY), (32, 0, _NOBODY))
     return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
