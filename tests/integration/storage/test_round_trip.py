@@ -112,16 +112,31 @@ class Site:
     """A cluster and a standalone server with pools of one driver.
 
     Attributes:
+        pools: Deletes the pools.
         expected: The `old` and the `current` files of the originals, by kind (`instance` or `volume`) and age.
     """
 
     driver: str
     near: Daemon
+    second: Daemon
     far: Daemon
+    pools: ExitStack
     expected: dict[tuple[str, str], Description] = field(default_factory=dict)
 
     def server(self, way: Way) -> Daemon:
         return self.far if way.host == "far" else self.near
+
+    def create_pools(self, commands: str) -> None:
+        """Create the missing pools that `commands` use. Creating all in advance would take minutes in the lab."""
+        cluster = [self.near, self.second]
+        for word, members, name, driver in (
+            ("main", cluster, "main", self.driver),
+            ("second", cluster, "second", self.driver),
+            ("foreign", cluster, "foreign", "dir" if self.driver == "btrfs" else "btrfs"),
+            ("far:", [self.far], "main", self.driver),
+        ):
+            if word in commands and f"{POOLS}/{name}" not in members[0].get(POOLS):
+                create_pool(self.pools, members, name, driver)
 
     def reader(self, way: Way) -> str:
         """Return the name of a running container next to a copied volume. On other hosts, it has another ID map."""
@@ -234,11 +249,8 @@ def site(request: pytest.FixtureRequest, directory: Path, image: bytes) -> Itera
             server.post("/1.0/images/aliases", {"name": "busybox", "target": fingerprint})
         tenant = {"features.images": "false", "features.profiles": "false", "restricted": "true"}
         near.post("/1.0/projects", {"name": "tenant", "config": tenant | {"restricted.snapshots": "allow"}})
-        create_pool(stack, [near, second], "main", driver)
-        create_pool(stack, [near, second], "second", driver)
-        create_pool(stack, [near, second], "foreign", "dir" if driver == "btrfs" else "btrfs")
-        create_pool(stack, [far], "main", driver)
-        created = Site(driver, near, far)
+        created = Site(driver, near, second, far, stack.enter_context(ExitStack()))
+        created.create_pools("main")
         stack.callback(created.delete_all)
         create_originals(created)
         yield created
@@ -276,6 +288,7 @@ def check_volume(site: Site, way: Way, age: str, size_mib: int) -> None:
 )
 def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str, way: Way, tmp_path: Path) -> None:
     site.delete_all(keep=("original", "reader"))
+    site.create_pools(way.commands)
     prefix = ["storage", "volume"] if kind == "volume" else []
     for command in way.commands.replace("FILE", str(tmp_path / "export")).split(";"):
         site.near.lxc(*prefix, *shlex.split(command))
