@@ -185,10 +185,15 @@ def memory(
     if layout.version("memory") == 1:
         return _memory_v1(layout, limit, soft, swap, swap_priority, swappiness)
     hard = str(limit) if limit is not None and not soft else "max"
-    settings = [Setting("memory", "memory.high", str(limit) if limit is not None and soft else "max")]
-    settings.append(Setting("memory", "memory.max", hard))
-    # cgroup v2 accounts swap separately. Approximate LXD's combined limit by allowing as much swap as memory.
-    return [*settings, Setting("memory", "memory.swap.max", "0" if is_false(swap) else hard)]
+    return [
+        # Under memory pressure, the kernel first reclaims what exceeds memory.low, as with the soft limit of v1.
+        Setting("memory", "memory.low", str(limit) if limit is not None and soft else "0"),
+        # memory.high stalls a container even on an idle host. One that an earlier version started may still have it.
+        Setting("memory", "memory.high", "max"),
+        Setting("memory", "memory.max", hard),
+        # cgroup v2 accounts swap separately. Approximate LXD's combined limit by allowing as much swap as memory.
+        Setting("memory", "memory.swap.max", "0" if is_false(swap) else hard),
+    ]
 
 
 def _memory_v1(
