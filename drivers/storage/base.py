@@ -269,10 +269,15 @@ class Driver(ABC):
         usage = await self.resources()
         return [Gauge(usage.used / (usage.total or 1))]
 
+    @property
+    def is_loop_backed(self) -> bool:
+        """Whether the pool is in a loop file in the state directory."""
+        return self.config.get("source") == str(loop_file_path(self._state, self.pool))
+
     async def backing_file_gauges(self) -> list[Gauge]:
         """Return the fill level of the host file system that holds the pool's sparse loop file, if it has one."""
         file = loop_file_path(self._state, self.pool)
-        if self.config.get("source") != str(file):
+        if not self.is_loop_backed:
             return []
         space, _inodes = await of_file_system(file)
         return [Gauge(space.fraction, "space on the host", f"free up space in the file system that contains {file}")]

@@ -3,7 +3,7 @@
 The limits cover CPU, memory, disk I/O, process count and priorities.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
@@ -13,9 +13,11 @@ import trio
 from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import limits, mountinfo
+from lxdnode.drivers.linux import limits
 from lxdnode.drivers.linux.cgroup import Layout, Setting
+from lxdnode.drivers.linux.disks import disks_of
 from lxdnode.drivers.linux.limits import Rates, parse_rates
+from lxdnode.drivers.storage.base import Driver
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.profiles.instance_keys import parse_allowance
 from lxdnode.node.projects.records import split_qualified
@@ -99,8 +101,8 @@ class CgroupLimits:
                 _volume, source = self._storage.volumes.find_for_disk(project, entry)
             else:
                 source = source_path.volume_of(Path(entry["source"]), self._pools)
-            if source.exists():
-                by_device.setdefault(mountinfo.disk_of(source), []).append(rates)
+            for disk in disks_of(source) if source.exists() else ():
+                by_device.setdefault(disk, []).append(rates)
         return by_device
 
     def balance(self, starting: Mapping[str, str]) -> dict[str, str]:
@@ -180,6 +182,20 @@ def ignored_limits(config: Mapping[str, str], devices: Devices, layout: Layout) 
     for page in limits.HUGE_PAGE_SIZES:
         if config.get(f"limits.hugepages.{page}") and not limits.huge_pages(layout, page, ""):
             ignored[f"limits.hugepages.{page}"] = "no hugetlb cgroup controller, or no pages of this size"
+    return ignored
+
+
+def ignored_rates(devices: Devices, driver_of: Callable[[str], Driver]) -> dict[str, str]:
+    """Return the I/O limits of a container's disks that ZFS evades with its own threads, each with the cause."""
+    ignored = {}
+    for disk in _disks(devices).values():
+        for key in ("limits.read", "limits.write", "limits.max"):
+            if not (disk.get(key) and disk.get("pool")) or (driver := driver_of(disk["pool"])).name != "zfs":
+                continue
+            if driver.is_loop_backed:
+                ignored[key] = "ZFS accesses a loop file outside the container's cgroup"
+            elif key != "limits.read":
+                ignored[key] = "ZFS writes outside the container's cgroup, so only reads can be limited"
     return ignored
 
 

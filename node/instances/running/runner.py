@@ -37,7 +37,7 @@ from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPath
 from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher
 from lxdnode.node.instances.running.idmap_shift import RootfsShifter, VolumeShifter
 from lxdnode.node.instances.running.instance import RunningInstance
-from lxdnode.node.instances.running.limits import CgroupLimits, ignored_limits
+from lxdnode.node.instances.running.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import find_member
@@ -363,6 +363,7 @@ class Runner:
     def _warn_about_host(self, instance: Expanded) -> None:
         """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
         ignored = ignored_limits(instance.config, instance.devices, self.layout)
+        ignored |= ignored_rates(instance.devices, self._storage.driver)
         if instance.config.get("raw.apparmor") and not self.apparmor.label(instance.qualified_name):
             ignored["raw.apparmor"] = "the kernel has no AppArmor support"
         if (
