@@ -9,6 +9,7 @@ import psutil
 import trio
 
 from lxdnode.api.debug import server
+from tests.harness.daemons import scaled_timeout
 from tests.harness.inprocess_api import Client, free_port
 from tests.harness.programs import isolated, python_call
 
@@ -47,4 +48,4 @@ async def test_connection_count_is_limited() -> None:
 
 
 def test_stopping_memory_profile_during_decompression_does_not_crash() -> None:
-    assert subprocess.run(python_call(isolated.profile_while_decompressing), timeout=60).returncode == 0
+    assert subprocess.run(python_call(isolated.profile_while_decompressing), timeout=scaled_timeout(60)).returncode == 0

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.linux import inotify
+from tests.harness.daemons import scaled_timeout
 from tests.harness.programs import isolated, python_call
 
 
@@ -40,4 +41,4 @@ def test_watch_polls_when_watch_limit_is_reached(tmp_path: Path) -> None:
     """Container root can exhaust the host's watches. An already watched parent needs none, but is no substitute."""
     (tmp_path / "001").mkdir()
     program = python_call(isolated.watch_beyond_limit, str(tmp_path))
-    subprocess.run(["unshare", "--map-root-user", *program], check=True, timeout=10)
+    subprocess.run(["unshare", "--map-root-user", *program], check=True, timeout=scaled_timeout(20))
