@@ -77,6 +77,15 @@ async def test_restore_that_does_not_fit_changes_nothing(pool: Zfs) -> None:
     assert files(pool) == ["before"]
 
 
+async def test_stage_that_was_snapshotted_is_not_taken_for_unchanged(pool: Zfs) -> None:
+    await pool.copy_volume(C1, STAGE)
+    async with pool.mounted(STAGE) as stage:
+        (stage / "after").rename(stage / "refreshed")
+    await pool.copy_volume(STAGE, Volume(Kind.SNAPSHOT, "c1/gained"))
+    await pool.restore_volume(STAGE, C1)
+    assert files(pool) == ["refreshed"]
+
+
 async def test_snapshot_with_additions_is_not_deleted_by_a_restore(pool: Zfs) -> None:
     await pool.copy_volume(C1, STAGE)
     await pool.check_restore(SNAPSHOT, C1, 0, [STAGE])

@@ -36,6 +36,10 @@ KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
 """The type of the volumes under each parent dataset."""
 _OWN_SETTING = re.compile(rf"(?:{DESCRIPTION}|recordsize)=.*|mountpoint=legacy|canmount=noauto")
 """Matches the properties, other than limits, that this driver or LXD sets on a volume."""
+_MAX_WRITTEN_BY_CLONING = 64 << 10
+"""Upper bound in bytes for the one block that ZFS rewrites in a new clone. A small change can take less than that."""
+_EMPTY_STREAM = 624
+"""Bytes of a send stream that has only its first and last record."""
 _delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
 
@@ -102,6 +106,14 @@ class Datasets:
                     os.close(write)
             await zfs("destroy", f"{self.path(target)}@{snapshot.partition('@')[2]}")
             await zfs("set", (await quotas.read(snapshot)).for_copy().assignment, self.path(target))
+
+    async def is_unchanged(self, name: str, origin: str) -> bool:
+        """Return whether a clone still has exactly the files of its origin snapshot."""
+        async with self.temporary_snapshots(name) as [snapshot]:
+            [[written]] = await zfs("get", "-Hp", "-o", "value", f"written@{origin}", snapshot)
+            if not written.isdigit() or int(written) > _MAX_WRITTEN_BY_CLONING:
+                return False
+            return len(await run("zfs", "send", "-i", origin, snapshot)) == _EMPTY_STREAM
 
     async def _image_snapshot(self, name: str) -> str:
         """Return the snapshot of an image volume from which a dataset was cloned, directly or not, or ""."""

@@ -51,9 +51,9 @@ class Restore:
         """
         async with AsyncExitStack() as stack:
             async with self._refusing():
-                origin, written = await get(self.datasets.path(self.source), "origin", "written")
+                [origin] = await get(self.datasets.path(self.source), "origin")
                 quota, used = map(int, await get(self._path, "quota", "used"))
-                can_roll_back = written == "0" and await self._is_newest(origin)
+                can_roll_back = await self._is_newest(origin) and await self.datasets.is_unchanged(self.source, origin)
                 donors = [] if can_roll_back else await self._donors(has_quota=bool(quota))
                 await stack.enter_async_context(quotas.lifted(self._path))
             if can_roll_back:
