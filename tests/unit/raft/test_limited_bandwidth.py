@@ -3,12 +3,15 @@
 from collections import defaultdict, deque
 
 import msgspec
+import pytest
 
 from lxdnode.raft.consensus.pysyncobj_adapter import Message
 from lxdnode.raft.fsm.transaction import Put
 from lxdnode.raft.storage.compaction import Limits
 from tests.harness.raft.simulation import Simulation
 from tests.harness.raft.transactions import transaction
+
+pytestmark = pytest.mark.slow
 
 RATE, PACKET = 12e6, 8192
 

@@ -13,6 +13,8 @@ from tests.harness.raft.fake_disk import MemoryDisk
 from tests.harness.raft.simulation import Simulation
 from tests.harness.raft.transactions import increment_counter
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def slow(monkeypatch: pytest.MonkeyPatch) -> None:
