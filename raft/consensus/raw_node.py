@@ -309,9 +309,8 @@ class RawNode:
 
         Log entries may be sent before they are synced, because only durable entries count toward a commit.
 
-        Responses to AppendEntries and read requests do not wait. They cast no vote, and an entry of the new term, which
-        alone can be committed by counting, is never on disk before the term is. A member with a full or hung disk thus
-        keeps following a new leader, renewing its lease and reporting its state.
+        Read requests do not wait, nor do responses to AppendEntries, which then acknowledge no entries. A member with
+        a full or hung disk thus keeps following a new leader, renewing its lease and reporting its state.
         """
         outbox = self._outbox
         self._outbox = []
@@ -322,7 +321,7 @@ class RawNode:
             early = () if self._syncing is STARTUP_SYNC and not self.disk_full else _NEED_NO_DURABLE_VOTE
             if not self.disk_full and len(outbox) <= 1000:  # Otherwise this may take long, and all are resent anyway.
                 self._outbox = [(to, message) for to, message in outbox if message["type"] not in early]
-            outbox = [(to, message) for to, message in outbox if message["type"] in early]
+            outbox = [(to, message | {"success": False}) for to, message in outbox if message["type"] in early]
         for member, message in outbox:
             if member in self.connected:
                 self._deliver(member, message)
