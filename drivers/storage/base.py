@@ -292,9 +292,9 @@ class Driver(ABC):
             f'"umount --recursive {self.mount_point}" and start the daemon again'
         )
 
-    async def is_readable(self) -> bool:
-        """Return False if reading from the pool is known to hang."""
-        return True
+    async def is_readable(self, volume: Volume) -> bool:
+        """Return whether the files of a container or custom volume are at its path, even if the pool has failed."""
+        return volume in await self.list_local_volumes()
 
     def _has_become_read_only(self) -> bool:
         writable = mountinfo.writability()

@@ -126,6 +126,9 @@ class MountingDriver(Driver):
     def is_mounted(self) -> bool:
         return self.mount_point.is_mount()
 
+    async def is_readable(self, volume: Volume) -> bool:
+        return await super().is_readable(volume) and await trio.Path(self.path(volume)).is_mount()
+
     def _has_become_read_only(self) -> bool:
         """Return whether the volumes of all containers are read-only. A fault of only some is not the pool's."""
         prefix = f"{self.mount_point.resolve() / DIRECTORIES[Kind.CONTAINER][0]}/"

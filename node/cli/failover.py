@@ -86,7 +86,11 @@ def drain(directory: str | None) -> None:
             is_own = status["location"] == server["environment"]["server_name"]
             if is_own and client.request("GET", url("state"))["status"] != "Stopped":
                 with progress(f"moving {status['name']}"):
+                    if status["standby"]:  # Its first replication may still be running.
+                        client.request("POST", url("replica"))
                     client.request("POST", url("failover"), {})
+                if client.request("GET", url("state"))["failover"]["location"] == status["location"]:
+                    raise ApiError(f'Container "{status["name"]}" did not start on its standby, and has come back')
                 click.echo(f"Moved {status['name']} of project {status['project']}")
         except ApiError as error:
             errors.append(str(error))

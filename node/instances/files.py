@@ -61,7 +61,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
     with node.locks.session(id, _KEEP_RUNNING_FILES if live else _KEEP_FILES):
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
             raise Unavailable(f"The container already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
-        if intents.readable(node, id).phase == "moving":
+        if intents.readable(node, id).phase == "moving" or runner.lease.is_handing_over(id):
             raise NodeError("Container is busy running a move operation")
         instance = expand(node.store.view(), id)
         try:
@@ -96,7 +96,8 @@ def check_write_persists(node: Node, runner: Runner, instance: Expanded) -> None
     if new is None or new.phase == "deleting":
         raise NodeError(f"Cannot write to container {instance.name}: it has been deleted")
     has_stayed = (new.member, new.pool) == (old.member, old.pool)
-    if not has_stayed or (new.phase == "moving" and (live is None or live.is_frozen)):
+    is_leaving = new.phase == "moving" or runner.lease.is_handing_over(instance.id)
+    if not has_stayed or (is_leaving and (live is None or live.is_frozen)):
         raise NodeError(
             f"Cannot write to container {instance.name}: it is being moved. Retry after the move has finished"
         )

@@ -461,6 +461,8 @@ class Lifecycle:
         is_stopping = (status and status.stopped_for) or self.runner.lease.is_handing_over(id)
         if is_stopping and live.target != "reboot":  # An earlier daemon process began the shutdown.
             await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+            if id in self.runner.lease.listed():
+                self.runner.lease.start_later(id)
             return
         if live.target == "reboot":
             try:
@@ -537,6 +539,8 @@ class Lifecycle:
             self.check_not_pinned(id)
         if self._get(id).container.phase == "moving":
             raise _busy_error("move")
+        if action not in ("start", "stop") and self.runner.lease.is_handing_over(id):
+            raise _busy_error("failover")
         async with self._node.locks.hold(id, action):
             await self.renames.retry_rollback(id)
             yield

@@ -96,15 +96,20 @@ class Zfs(RecoverableDriver, StreamingDriver):
     async def grow(self) -> None:
         await self._backing.grow()
 
-    async def is_readable(self) -> bool:
-        # The zpool and zfs commands can hang on a suspended zpool.
-        state = Path("/proc/spl/kstat/zfs", self._backing.dataset.partition("/")[0], "state")
-        return await trio.to_thread.run_sync(sysfs.text, state) not in ("SUSPENDED", "FAULTED", "UNAVAIL")
+    async def is_readable(self, volume: Volume) -> bool:
+        return not await trio.to_thread.run_sync(self._zpool_failure) and await super().is_readable(volume)
 
     async def describe_failure(self) -> str:
-        if await self.is_readable():
-            return await super().describe_failure()
-        return f'Storage pool "{self.pool}" is suspended after I/O errors. Repair its disks, then run "zpool clear"'
+        return await trio.to_thread.run_sync(self._zpool_failure) or await super().describe_failure()
+
+    def _zpool_failure(self) -> str:
+        """Describe why the zpool cannot be used, or return "". The zpool command can hang in that case."""
+        statistics = Path("/proc/spl/kstat/zfs", self._backing.dataset.partition("/")[0])
+        if statistics.parent.exists() and not statistics.exists():
+            return f'The zpool of storage pool "{self.pool}" has been exported. Restart lxd-node to import it'
+        if sysfs.text(statistics / "state") in ("SUSPENDED", "FAULTED", "UNAVAIL"):
+            return f'Storage pool "{self.pool}" is suspended after I/O errors. Repair its disks, then run "zpool clear"'
+        return ""
 
     async def resources(self) -> Resources:
         used, available = await get(self._backing.dataset, "used", "available")

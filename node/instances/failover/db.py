@@ -327,7 +327,10 @@ def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None =
             states={volume.id: file_state(tx, instance, volume) for volume in complete if not volume.kind.is_snapshot},
         )
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
-    is_complete = not left or (release is not None and release.replica_taken_at == replica.taken_at)
+    is_final = release is not None and 0 < release.replica_taken_at <= replica.taken_at
+    is_complete = all(is_final and copy_of(replica, volume) for volume in left)
+    if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
+        raise NodeError("A snapshot was created after its last replication. Try again")
     _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else replica.taken_at)
     is_fenced_member = is_fenced(tx, id)
     instance_db.transition(tx, id, STOPPED, stateful=False)

@@ -100,10 +100,15 @@ class DivergedData:
         if id in intents.containers_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
             raise NodeError("An interrupted operation has left the container's files in an unknown state")
         driver = self._storage.driver(volume.pool)
-        if not await driver.is_readable() or host_volume(volume) not in await driver.list_local_volumes():
-            raise NotFound(f"This member cannot read the {host_volume(volume)}")
+
+        async def check_readable() -> None:  # An empty mount point would empty the receiver's volume.
+            if not await driver.is_readable(host_volume(volume)):
+                raise NotFound(f"This member cannot read the {host_volume(volume)}")
+
+        await check_readable()
         channel = FilesystemChannel(socket)
         await rsync.send(driver.path(host_volume(volume)), channel, features=live_sync.features(is_last=True))
+        await check_readable()
         await channel.send_eof()  # A second one, which tells the receiver that every file could be read.
 
     async def set_aside(self, key: str) -> None:

@@ -2,17 +2,18 @@
 
 import uuid
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances.evacuation import db as evacuation_db
 from lxdnode.node.instances.failover import db, policy
 from lxdnode.node.instances.failover.records import HANDOVERS, Handover, pending_handover
 from lxdnode.node.instances.failover.replication import Replication, host_volume
@@ -25,6 +26,8 @@ from lxdnode.node.storage.instance_volumes import Storage
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
+_CLEAN_TIMEOUT = 120.0
+"""Seconds for the replication in a handover that accepts a loss. After that, the target fetches the files itself."""
 _START_TIMEOUT = 60.0
 """Seconds for which a client waits for the container's start on its new member, which keeps trying afterwards."""
 
@@ -131,18 +134,29 @@ class Releases:
         runner = self._containers.runner
         await runner.wait_until_discovered()
         await self._node.store.confirm()
-        self._pending(id, handover)
+        instance = self._pending(id, handover)
         await self._node.watermark.advance()
-        taken_at = 0.0
-        try:
-            await self._stop_cleanly(id, handover)
-            taken_at = await self._flush(id, handover)
-        except (NodeError, DriverError, OSError) as error:
-            if not handover.accepts_loss:
-                raise
-            logger.warning("killing a container for its failover", id=id, reason=error_message(error))
-            await runner.lease.kill(self._pending(id, handover), runner.live(id))
-        return db.Release(handover.token, taken_at)
+        if not handover.accepts_loss:
+            return db.Release(handover.token, await self._release_cleanly(id, handover))
+        results: list[float] = []
+        done = trio.Event()
+        deadline = trio.current_time() + scaled_timeout(_CLEAN_TIMEOUT) + shutdown_timeout(instance)
+
+        async def attempt() -> None:
+            try:
+                with trio.move_on_at(deadline):
+                    results.append(await self._release_cleanly(id, handover))
+            except Exception as error:  # The container is killed instead.
+                logger.warning("failed to release a container cleanly", id=id, error=error_message(error))
+            done.set()
+
+        runner.start_task(attempt)  # A call that waits for a hung disk cannot be cancelled.
+        with trio.move_on_at(deadline):
+            await done.wait()
+        if results:
+            return db.Release(handover.token, results[0])
+        await runner.lease.kill(self._pending(id, handover), runner.live(id))
+        return db.Release(handover.token)
 
     def _pending(self, id: str, handover: Handover) -> Expanded:
         """Return the container of a handover, or raise NodeError if the handover is no longer pending."""
@@ -151,7 +165,8 @@ class Releases:
             raise NodeError("The failover has been aborted")
         return expand(view, id)
 
-    async def _stop_cleanly(self, id: str, handover: Handover) -> None:
+    async def _release_cleanly(self, id: str, handover: Handover) -> float:
+        """Shut a container down, and return the result of `_flush`."""
         runner = self._containers.runner
         if failure := await self._containers.pool_failure(id):
             raise NodeError(failure)
@@ -161,9 +176,13 @@ class Releases:
             instance = self._pending(id, handover)
             check_created(instance.container)
             if live := runner.live(id):
+                with suppress(Unavailable):  # It tells the next daemon process that the guest did not stop by itself.
+                    mark = partial(evacuation_db.set_stopped_for, id=id, member=self._node.member)
+                    await runner.reports.transact(f"release container {instance.qualified_name}", mark)
                 with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
                     await self._containers.stop_temporarily(id, live, shutdown_timeout(instance))
                     await runner.lease.kill(instance, None)  # It then starts again if the handover is aborted.
+        return await self._flush(id, handover)
 
     async def _flush(self, id: str, handover: Handover) -> float:
         """Make a container's data available to the target. Return the replica's `taken_at`, or 0 if it needs none."""

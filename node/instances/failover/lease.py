@@ -140,6 +140,10 @@ class LeaseHolder:
             if live:
                 await live.ended.wait()
 
+    def start_later(self, id: str) -> None:
+        """Have `on_fenced` called for a container once the lease is held."""
+        self._refused.add(id)
+
     def forget(self, id: str) -> None:
         """Forget that a stopped container was fenced or refused a start, so that `on_fenced` is not called for it."""
         self._refused.discard(id)

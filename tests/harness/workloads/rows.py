@@ -20,12 +20,14 @@ if [ "$1" = serve ]; then
     done
     exit
 fi
-trap 'exit 0' PWR TERM
+trap 'while [ -e /data/linger ]; do touch /data/stopping; sleep 0.1; done; exit 0' PWR TERM
 ip link set lo up
 nc -ll -p {_PORT} -e /sbin/init serve &
 wait
 """.encode()
-"""The guest's /sbin/init. It acknowledges a row once that is on the volume at /data, and dies if it cannot write."""
+"""The guest's /sbin/init. It acknowledges a row once that is on the volume at /data, and dies if it cannot write.
+Its shutdown lasts as long as /data/linger exists.
+"""
 
 
 class Writer:

@@ -252,6 +252,23 @@ def test_drained_member_is_stopped_without_loss(cluster: Cluster, service: Servi
     assert wait_for_cleanup(cluster) == []
 
 
+def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Cluster, service: Service) -> None:
+    api = service.api
+    volume = f"storage-pools/default/custom/{PROJECT}_data"
+    api.call("POST", url("/files") + "&path=/data/linger", b"")
+    assert api.request("POST", url("/failover"), {})[0] == 202
+    with pytest.raises(ApiError, match="busy"):
+        api.put(url("/state"), {"action": "restart", "force": True})
+    within(scaled_timeout(30), "the guest shuts down", (cluster[1].mounted / volume / "stopping").exists)
+    cluster[1].kill()
+    cluster[1].start().wait_ready()
+    failover.wait_protected(api, NAME)
+    pid = api.get(url("/state"))["pid"]
+    (cluster[1].mounted / volume / "linger").unlink()
+    within(scaled_timeout(30), "it has started again", lambda: api.get(url("/state"))["pid"] not in (0, pid))
+    assert not service.missing_on("m1")
+
+
 def test_terminated_daemon_is_fenced_and_awaited(cluster: Cluster, service: Service) -> None:
     configure(service.api, restart_grace=failover.THRESHOLD + 1)
     failover.shorten_lease(service.api, cluster[1])
