@@ -21,6 +21,7 @@ from lxdnode.drivers.storage import block_volume_files, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
+from lxdnode.node.instances.failover.records import is_volume_handed_over
 from lxdnode.node.local_state import LocalState, log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
@@ -108,6 +109,8 @@ class VolumeSnapshots:
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, action):
             volumes_db.check_not_reserved(self._find(id)[1])
+            if action != "replicate" and is_volume_handed_over(self._node.store.view(), id):
+                raise NodeError(f'Storage volume "{self._find(id)[1].name}" is failing over. Try again afterwards')
             if consistent:
                 await self._finish_restore(id, self._requestor)
                 check_no_pending_shift(self._node.local_state, id, self._find(id)[1])

@@ -420,7 +420,8 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
         raise NodeError("The container has failed over to another member")
     move_db.roll_back(tx, id, member)
     if fetched and (past := tx.get(FAILOVERS, id)):
-        tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
+        if all(volume.id in fetched.copies for volume in fetched.volumes):  # Otherwise a snapshot is missing.
+            tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
         for volume in fetched.volumes:
             if volume.id in fetched.states:
                 _set_file_state(tx, volume, fetched.states[volume.id])

@@ -171,3 +171,11 @@ def replicas_of(view: View, id: str) -> Iterator[tuple[int, Replica]]:
 def has_diverged(view: View, member: int, id: str) -> bool:
     """Return whether a member has data of a container that has failed over, and has yet to set it aside."""
     return any(divergence.container == id for _key, divergence in view.all(DIVERGENCES, str(member)))
+
+
+def is_volume_handed_over(view: View, volume: str) -> bool:
+    """Return whether a replicated custom volume belongs to a container whose handover is pending."""
+    ids = (id for id, handover in view.all(HANDOVERS) if not handover.error)
+    return any(
+        copy.volume.id == volume for id in ids for _, replica in replicas_of(view, id) for copy in replica.copies
+    )

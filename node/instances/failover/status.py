@@ -129,7 +129,7 @@ def is_down(view: View, instance: Expanded, members: Members) -> bool:
 def _progress(view: View, instance: Expanded) -> str:
     """Describe the step of a failover that is in progress, or return ""."""
     lease = view.get(LEASES, str(instance.container.member))
-    if instance.container.operation == FAILING_OVER:
+    if instance.container.operation == FAILING_OVER and not db.is_fenced(view, instance.id):
         return "its new member is preparing the volumes"
     if lease and instance.id in lease.targets:
         return f"{name_of(view, lease.targets[instance.id])} is taking over"

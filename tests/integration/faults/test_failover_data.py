@@ -259,6 +259,8 @@ def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Clus
     assert api.request("POST", url("/failover"), {})[0] == 202
     with pytest.raises(ApiError, match="busy"):
         api.put(url("/state"), {"action": "restart", "force": True})
+    with pytest.raises(ApiError, match="is failing over"):
+        api.post(f"{VOLUMES}/data/snapshots?project={PROJECT}", {"name": "late"})
     within(scaled_timeout(30), "the guest shuts down", (cluster[1].mounted / volume / "stopping").exists)
     cluster[1].kill()
     cluster[1].start().wait_ready()
