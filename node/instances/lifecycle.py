@@ -539,8 +539,8 @@ class Lifecycle:
             self.check_not_pinned(id)
         if self._get(id).container.phase == "moving":
             raise _busy_error("move")
-        if action not in ("start", "stop") and self.runner.lease.is_handing_over(id):
-            raise _busy_error("failover")
+        if action not in ("start", "stop"):
+            self.check_not_failing_over(id)
         async with self._node.locks.hold(id, action):
             await self.renames.retry_rollback(id)
             yield
@@ -560,6 +560,11 @@ class Lifecycle:
                 if (holder := self._node.locks.holder(id)) in _LONG_ACTIONS:
                     raise _busy_error(holder)
             yield
+
+    def check_not_failing_over(self, id: str) -> None:
+        """Raise NodeError if a container is being handed over, because a change could miss its last replication."""
+        if self.runner.lease.is_handing_over(id):
+            raise _busy_error("failover")
 
     def check_not_pinned(self, id: str) -> None:
         """Raise NodeError if an operation, such as an export, is reading a container's snapshots."""

@@ -60,6 +60,7 @@ class Snapshots:
         if stateful:
             self._check_can_checkpoint(container)
         async with self._node.locks.hold(container, "snapshot"):
+            self._containers.check_not_failing_over(container)
             return await self.create_locked(container, name, stateful, requestor, expires_at)
 
     async def create_locked(
