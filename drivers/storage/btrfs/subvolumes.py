@@ -203,7 +203,7 @@ def locate(subvolume: int) -> tuple[int, str]:
     """Return the ID of an open subvolume's parent subvolume, and its path there. Fails for very long paths."""
     _number, name, above, directory = _describe(subvolume)
     buffer = bytearray(_INO_LOOKUP_ARGS.pack(above, directory, b""))
-    fcntl.ioctl(subvolume, _LOOK_UP, buffer)
+    _ioctl(subvolume, _LOOK_UP, buffer)
     return above, os.fsdecode(_INO_LOOKUP_ARGS.unpack(buffer)[2].split(b"\0")[0] + name)
 
 
@@ -266,7 +266,7 @@ def _children(descriptor: int) -> Iterator[tuple[int, int]]:
 def _read_children(descriptor: int, buffer: bytearray) -> bool:
     """Fill a buffer with child subvolume entries, and return whether all remaining ones fit."""
     try:
-        fcntl.ioctl(descriptor, _CHILDREN, buffer)
+        _ioctl(descriptor, _CHILDREN, buffer)
     except OSError as error:
         if error.errno != errno.EOVERFLOW:
             raise
@@ -281,8 +281,14 @@ def _describe(subvolume: int) -> tuple[int, bytes, int, int]:
     return number, name.split(b"\0")[0], above, directory
 
 
-def _ioctl(parent: int, request: int, arguments: bytes) -> None:
-    fcntl.ioctl(parent, request, bytearray(arguments))  # `fcntl.ioctl` limits immutable buffers to 1024 bytes.
+def _ioctl(descriptor: int, request: int, arguments: bytes | bytearray) -> None:
+    """Make an ioctl with a large buffer. A `bytearray` receives the result.
+
+    `fcntl.ioctl` holds the GIL for buffers over 1024 bytes, so a slow disk would stop Raft and the lease's renewal.
+    """
+    buffer = arguments if isinstance(arguments, bytearray) else bytearray(arguments)
+    if _libc.ioctl(descriptor, ctypes.c_ulong(request), (ctypes.c_char * len(buffer)).from_buffer(buffer)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 @contextmanager
@@ -303,7 +309,7 @@ def open_by_id(filesystem: int, subvolume: int, directory: int = _TOP_INODE) -> 
 def _generation(filesystem: int, subvolume: int, inode: int) -> int:
     """Return an inode's generation, which its file handle needs. 0 is a wildcard only from Linux 6.2 on."""
     buffer = bytearray(_SEARCH_KEY.pack(subvolume, inode, inode, 0, 0, 0, _ANY, _INODE, _INODE, 1))
-    fcntl.ioctl(filesystem, _SEARCH, buffer)
+    _ioctl(filesystem, _SEARCH, buffer)
     return int(_GENERATION.unpack_from(buffer)[0])
 
 
