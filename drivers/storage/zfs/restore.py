@@ -17,10 +17,12 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.zfs import quotas
-from lxdnode.drivers.storage.zfs.cli import dataset_of, get, roll_back, sync, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, roll_back, sync, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 
 _SUFFIX = ".fresh"
+_COPYING = "lxd-node:restoring"
+"""Property that marks a dataset whose files are being replaced one by one."""
 
 
 @dataclass(frozen=True)
@@ -123,9 +125,21 @@ class Restore:
 
     async def _copy(self, most: int) -> None:
         """Copy the files, unless the dataset would then use more than `most` bytes (0 for any amount)."""
+        if await get(self._path, _COPYING) != [NONE]:  # After a crash, there is no intact state to return to.
+            await self.copy_files()
+        else:
+            try:
+                await self._copy_or_roll_back(most)
+            except RestoreRefused:
+                await zfs("inherit", _COPYING, self._path)
+                raise
+        await zfs("inherit", _COPYING, self._path)
+
+    async def _copy_or_roll_back(self, most: int) -> None:
         async with AsyncExitStack() as stack:
             async with self._refusing():
                 [before] = await stack.enter_async_context(self.datasets.temporary_snapshots(self.name))
+                await zfs("set", f"{_COPYING}=true", self._path)
             try:
                 await self.copy_files()
                 await sync(self._path)
