@@ -53,7 +53,7 @@ async def check_pools(context: Context) -> list[Finding]:
                 failure = failure or "it is not mounted"
         if failure:
             message = f'Storage pool "{pool.name}" is unavailable: {failure}'
-            remedy = "Repair the pool's source and restart lxd-node, or delete the pool"
+            remedy = "Repair the pool's source and restart lxd-node. Delete the pool only if its data is not needed"
             findings.append(Finding("Storage pool unavailable", "high", message, remedy, pool.name, url))
     return findings
 
