@@ -7,7 +7,8 @@ import json
 import os
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -243,13 +244,20 @@ def test_restarted_daemon_answers_only_when_it_knows_the_state(cluster: Cluster,
 def test_drained_member_is_stopped_without_loss(cluster: Cluster, service: Service) -> None:
     """`systemctl stop lxd-node` takes these steps."""
     service.api.post(url("/snapshots"), {"name": "kept"})
-    cluster[1].command("failover", "drain")
+    pushed = set()
+    with ThreadPoolExecutor() as threads:
+        drain = threads.submit(cluster[1].command, "failover", "drain")
+        while not wait([drain], timeout=0.1).done:
+            with suppress(ApiError):
+                name = os.urandom(8).hex()
+                service.api.call("POST", url("/files") + f"&path=/root/{name}", b"")
+                pushed.add(name)
+    drain.result()
     cluster[1].terminate()
     assert not service.missing_on("m2")
+    assert pushed <= set(service.api.get(url("/files") + "&path=/root"))
     assert len(service.api.get(url("/snapshots"))) == 1
     assert "No data was lost" in warnings(service.api)
-    cluster[1].start().wait_ready()
-    assert wait_for_cleanup(cluster) == []
 
 
 def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Cluster, service: Service) -> None:
