@@ -1,6 +1,7 @@
 """Restoring a ZFS volume keeps what the administrator has added to it, or changes nothing."""
 
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from lxdnode.drivers.storage import base_mounted
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
+from lxdnode.drivers.storage.zfs.restore import Restore
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 from tests.harness.zfs import MIB, assert_room, fill, made, number, run
@@ -75,6 +77,20 @@ async def test_restore_that_does_not_fit_changes_nothing(pool: Zfs) -> None:
     run("zfs", "set", "com.example:backup=yes", DATASET)
     await pool.restore_volume(SNAPSHOT, C1)  # A rollback needs no space, although the snapshot has been read.
     assert files(pool) == ["before"]
+
+
+async def test_interrupted_copy_is_finished_even_if_it_does_not_fit(pool: Zfs) -> None:
+    async def crash() -> None:
+        (pool.path(C1) / "after").unlink()
+        raise InterruptedError
+
+    await pool.set_quota(C1, 8 * MIB)
+    run("zfs", "snapshot", f"{DATASET}@daily")
+    with pytest.raises(InterruptedError):
+        await Restore(pool.datasets, dataset_name(SNAPSHOT), dataset_name(C1), nullcontext, crash).run()
+    await pool.restore_volume(SNAPSHOT, C1)
+    assert files(pool) == ["before"]
+    assert not await pool.datasets.foreign_settings(DATASET)
 
 
 async def test_stage_that_was_snapshotted_is_not_taken_for_unchanged(pool: Zfs) -> None:
