@@ -8,7 +8,7 @@ The first of three methods that loses nothing is used:
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -51,6 +51,19 @@ class Restore:
             RestoreRefused: It failed, and the volume's files are unchanged.
             DriverError: It failed otherwise.
         """
+        if await get(self._path, _COPYING) != [NONE]:  # After a crash, there is no intact state to return to.
+            async with quotas.lifted(self._path):
+                await self.copy_files()
+        else:
+            try:
+                await self._restore_intact()
+            except RestoreRefused:
+                with suppress(DriverError):
+                    await zfs("inherit", _COPYING, self._path)
+                raise
+        await zfs("inherit", _COPYING, self._path)
+
+    async def _restore_intact(self) -> None:
         async with AsyncExitStack() as stack:
             async with self._refusing():
                 [origin] = await get(self.datasets.path(self.source), "origin")
@@ -125,17 +138,6 @@ class Restore:
 
     async def _copy(self, most: int) -> None:
         """Copy the files, unless the dataset would then use more than `most` bytes (0 for any amount)."""
-        if await get(self._path, _COPYING) != [NONE]:  # After a crash, there is no intact state to return to.
-            await self.copy_files()
-        else:
-            try:
-                await self._copy_or_roll_back(most)
-            except RestoreRefused:
-                await zfs("inherit", _COPYING, self._path)
-                raise
-        await zfs("inherit", _COPYING, self._path)
-
-    async def _copy_or_roll_back(self, most: int) -> None:
         async with AsyncExitStack() as stack:
             async with self._refusing():
                 [before] = await stack.enter_async_context(self.datasets.temporary_snapshots(self.name))
