@@ -293,8 +293,9 @@ class Lifecycle:
             await self._stop_running(id, live, timeout, force, restarting=True)
             try:
                 await self.runner.start(id, "instance-restarted")
-            except Exception:
-                await self.runner.reports.report(id, STOPPED, "instance-stopped")
+            except Exception as error:
+                power = "RUNNING" if isinstance(error, NoLease) else ""  # It then starts later, here or elsewhere.
+                await self.runner.reports.report(id, STOPPED, "instance-stopped", power=power)
                 raise
 
     @asynccontextmanager
@@ -317,7 +318,11 @@ class Lifecycle:
                 await self._start(id, False)
             raise
         if live is not None or stateful:
-            await self._start(id, stateful)
+            try:
+                await self._start(id, stateful)
+            except NoLease:
+                await self.runner.reports.report(id, STOPPED, power="RUNNING", stateful=stateful)
+                raise
 
     async def stop_temporarily(self, id: str, live: ContainerHandle, timeout: int) -> None:
         """Shut down a container that is to be started again, and kill it if that takes more than `timeout` seconds.

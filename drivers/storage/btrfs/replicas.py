@@ -41,7 +41,8 @@ class BtrfsReplicas(Replicas):
         return area
 
     async def sets(self) -> set[str]:
-        return {area.name.removeprefix(_PREFIX) for area in staging.with_prefix(self._pool, _PREFIX)}
+        areas = await trio.to_thread.run_sync(staging.with_prefix, self._pool, _PREFIX)
+        return {area.name.removeprefix(_PREFIX) for area in areas}
 
     async def names(self, set_name: str) -> set[str]:
         return {file.parent.name for file in await trio.Path(self._area(set_name).path).glob(f"*/{_LAYOUT}")}

@@ -328,7 +328,7 @@ def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None =
         )
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
     is_final = release is not None and 0 < release.replica_taken_at <= replica.taken_at
-    is_complete = all(is_final and copy_of(replica, volume) for volume in left)
+    is_complete = all(is_final and copy_of(replica, one) for group in replicated_volumes(tx, instance) for one in group)
     if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
         raise NodeError("A snapshot was created after its last replication. Try again")
     _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else replica.taken_at)

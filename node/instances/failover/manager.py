@@ -127,7 +127,8 @@ class Failover:
                 self._follow(jobs, None)
                 view = self._node.store.view()
                 for id in self._eligible:
-                    if db.unstarted_on(view, expand(view, id)):
+                    instance = expand(view, id)
+                    if db.unstarted_on(view, instance) or instance.status.stopped_for:
                         self._on_fenced(id)
                 async for change in changes:
                     self._follow(jobs, None if isinstance(change, Reset) else change)

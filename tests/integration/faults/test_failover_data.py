@@ -263,6 +263,7 @@ def test_drained_member_is_stopped_without_loss(cluster: Cluster, service: Servi
 def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Cluster, service: Service) -> None:
     api = service.api
     volume = f"storage-pools/default/custom/{PROJECT}_data"
+    api.patch(url(), {"config": {"boot.host_shutdown_timeout": "600"}})
     api.call("POST", url("/files") + "&path=/data/linger", b"")
     assert api.request("POST", url("/failover"), {})[0] == 202
     with pytest.raises(ApiError, match="busy"):
@@ -295,10 +296,10 @@ def test_terminated_daemon_is_fenced_and_awaited(cluster: Cluster, service: Serv
 
 def test_forced_failover_waits_for_the_fence_and_reports_the_loss(cluster: Cluster, service: Service) -> None:
     configure(service.api, restart_grace=failover.THRESHOLD + 1)
-    failover.shorten_lease(service.api, cluster[1])
     service.command("replicate")
     replicated = set(service.writer.acknowledged[:5])
     service.writer.wait_for_rows("m1")
+    failover.shorten_lease(service.api, cluster[1])
     cluster[1].terminate()
     configure(service.api, threshold=failover.PATIENT)
     output = service.command("force", "--yes")
