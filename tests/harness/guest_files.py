@@ -7,9 +7,9 @@ Example:
     GuestFiles(other, "copy", "/srv").check(expected, size_mib=32)
 """
 
-import tempfile
+import os
+import zlib
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
 from tests.harness.daemons import Daemon
@@ -20,12 +20,16 @@ Description = dict[str, str]
 _PROGRAM = "/usr/bin/guest-files"
 
 
-@cache
 def _compile() -> bytes:
-    with tempfile.TemporaryDirectory() as scratch:
-        program = Path(scratch, "program")
-        run("gcc", "-static", "-s", "-O1", "-Wall", "-o", str(program), str(Path(__file__).with_suffix(".c")))
-        return program.read_bytes()
+    """Return the guest's program. It is kept beside the bytecode, because the lab has no compiler."""
+    source = Path(__file__).with_suffix(".c")
+    program = source.with_name("__pycache__") / f"{source.stem}.{zlib.crc32(source.read_bytes()):08x}"
+    if not program.exists():
+        program.parent.mkdir(exist_ok=True)
+        unfinished = program.with_suffix(f".{os.getpid()}")
+        run("gcc", "-static", "-s", "-O1", "-Wall", "-o", str(unfinished), str(source))
+        unfinished.rename(program)
+    return program.read_bytes()
 
 
 def install(server: Daemon, instance: str, project: str = "default") -> None:
@@ -85,3 +89,7 @@ def _parse(output: str) -> Description:
         key, value = line.split("\t")
         description[key] = first_links.setdefault(value, key) if key.endswith(" inode") else value
     return description
+
+
+if __name__ == "__main__":
+    _compile()
