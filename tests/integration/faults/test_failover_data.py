@@ -55,7 +55,11 @@ def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
         (state / "disks").symlink_to(disks)
         stack.enter_context(failover.failover_cluster(created, image, failover.PATIENT))
         config = {"restricted": "true", "restricted.devices.proxy": "allow", "restricted.cluster.target": "allow"}
-        config |= {"features.images": "false", "restricted.snapshots": "allow"}
+        config |= {
+            "features.images": "false",
+            "restricted.snapshots": "allow",
+            "restricted.containers.lowlevel": "allow",
+        }
         created[1].post("/1.0/projects", {"name": PROJECT, "config": config})
         yield created
 

@@ -37,7 +37,8 @@ async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, flo
     monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(return_value={}))
     node = Mock(member=1, **{"members.reachable.return_value": {1}})
     records = {id: Container(name=id, member=1) for id in seconds}
-    return set((await states.states_by_member(node, Mock(live=lambda _id: None), Mock(), records))[1])
+    runner = Mock(live=lambda _id: None, wait_until_discovered=trio.lowlevel.checkpoint)
+    return set((await states.states_by_member(node, runner, Mock(), records))[1])
 
 
 async def test_list_of_300_slow_containers_is_complete(
