@@ -256,7 +256,7 @@ def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, w
     config = {"cluster.failover": "true", "cluster.failover.standby": "m2"}
     web.post("/1.0/instances?target=m1", {"name": "blocked", "source": {"type": "none"}, "config": config})
     failover.wait_protected(web, "blocked")
-    (containers := cluster[2].mounted / "storage-pools/default/containers").joinpath("blocked").mkdir()
+    (containers := cluster[2].mounted / "storage-pools/default/containers").joinpath("blocked").mkdir(parents=True)
     failover.power_off(cluster[1])
     within(scaled_timeout(30), "m1 is removed", lambda: web.delete("/1.0/cluster/members/m1?force=1") or True)
     del cluster.members[0]

@@ -289,6 +289,8 @@ def check_volume(site: Site, way: Way, age: str, size_mib: int) -> None:
 def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str, way: Way, tmp_path: Path) -> None:
     site.delete_all(keep=("original", "reader"))
     site.create_pools(way.commands)
+    if site.driver == "zfs" and "--optimized-storage" in way.commands:  # Another cluster's streams need that.
+        site.server(way).lxc("config", "set", "backups.trusted", "true")
     prefix = ["storage", "volume"] if kind == "volume" else []
     for command in way.commands.replace("FILE", str(tmp_path / "export")).split(";"):
         site.near.lxc(*prefix, *shlex.split(command))
