@@ -30,7 +30,7 @@ from tests.harness.ceph import Ceph
 from tests.harness.daemons import within
 from tests.harness.requirements import require_ceph, require_ceph_tools
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.slow, pytest.mark.lab]
 ACCESS = CephCli("ceph", "admin", "p1")
 MIB = 1 << 20
 C1 = Volume(Kind.CONTAINER, "c1")

@@ -284,11 +284,13 @@ def create_with_many_snapshots(member: Daemon) -> str:
     return url
 
 
+@pytest.mark.release
 def test_container_with_many_snapshots_is_deleted(three: Cluster) -> None:
     three[1].delete(create_with_many_snapshots(three[3]))
     assert three[2].get("/1.0/containers") == []
 
 
+@pytest.mark.release
 def test_forced_removal_of_member_with_many_records(three: Cluster) -> None:
     """Regression: an oversized transaction must not leave the member in the cluster with full access."""
     create_with_many_snapshots(three[3])
@@ -300,6 +302,7 @@ def test_forced_removal_of_member_with_many_records(three: Cluster) -> None:
     assert three[2].get("/1.0/storage-pools/default/volumes") == []
 
 
+@pytest.mark.release
 def test_forced_removal_of_member_with_many_images(three: Cluster) -> None:
     """Long aliases simulate thousands of images, more than one transaction can delete."""
     for number in range(8):
@@ -323,6 +326,7 @@ def _crash_before_cleanup(remover: Daemon, removed: Daemon) -> None:
         remover.delete(f"/1.0/cluster/members/{removed.name}?force=1")
 
 
+@pytest.mark.release
 def test_removed_member_records_are_deleted_without_remover(three: Cluster) -> None:
     """Regression: the cleanup must not depend on the remover's local intent record."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})

@@ -9,6 +9,8 @@ import pytest
 from lxdnode.node.tls.keypair import generate
 from tests.harness.daemons import ApiError, Cluster, Daemon
 
+pytestmark = pytest.mark.slow
+
 
 def entries(member: Daemon, url: str = "") -> list[dict[str, Any]]:
     return list(member.get(f"/1.0/history?{urlencode({'object': url})}")["entries"])

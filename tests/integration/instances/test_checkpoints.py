@@ -11,6 +11,8 @@ from tests.harness.cgroups import limits_of
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.workloads.criu_counter import HAS_CRIU, Counter, requires_criu
 
+pytestmark = pytest.mark.slow
+
 cannot = pytest.mark.skipif(
     HAS_CRIU or not checkpoint.is_installed(),
     reason="not applicable: needs a CRIU that is installed but fails `criu check`",
