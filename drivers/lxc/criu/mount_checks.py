@@ -6,6 +6,7 @@ and symlinks are disabled where CRIU creates and deletes files.
 """
 
 import ctypes
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -55,12 +56,21 @@ def check(criu: int, init: int) -> None:
         tops = [root.root, *groups] if mount.device == root.device else groups
         return mount.device not in host or any(PurePosixPath(mount.root).is_relative_to(top) for top in tops)
 
-    for mount_entry in (mount for process in _process_tree(init) for mount in table(process)):
+    for mount_entry in (mount for process in _process_tree(init) for mount in _mounts(process)):
         if not is_own(mount_entry) and (mount_entry.device, mount_entry.root) not in given:
             raise SystemExit(
                 f"Error: a symlink in the container's files would expose the host's {mount_entry.root} "
                 f"at {mount_entry.point} in the container. Start it without its checkpoint (--stateless)"
             )
+
+
+def _mounts(process: int) -> Iterator[MountEntry]:
+    """Yield the mounts that a process sees."""
+    try:
+        yield from table(process)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # A zombie has no mount namespace.
+            raise
 
 
 def _options(process: int, name: str) -> Iterator[str]:

@@ -33,6 +33,7 @@ requires_dirty_tracking = pytest.mark.skipif(
 _INIT = b"""#!/bin/sh
 ip link set lo up
 httpd -f -p 7000 -h /root &
+sh -c 'sleep 0.1 & exec sleep 1000000' &
 exec 3>> /root/all
 memory=$(head -c 4000000 /dev/zero | tr '\\0' x)
 n=0
@@ -44,8 +45,8 @@ class Counter:
     """A container whose init increments a counter in memory.
 
     Init writes each value to /root/count and appends it to /root/all, which it keeps open. /root is served on port
-    7000, and 4 MB of memory never change. The workload is init because CRIU cannot dump an exec'd process, whose
-    session is outside the container.
+    7000, 4 MB of memory never change, and one process is a zombie. The workload is init because CRIU cannot dump an
+    exec'd process, whose session is outside the container.
     """
 
     def __init__(self, api: Daemon, name: str) -> None:
