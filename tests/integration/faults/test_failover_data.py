@@ -153,6 +153,17 @@ def warnings(api: Daemon) -> str:
 
 
 @contextmanager
+def full_disk(member: Daemon) -> Iterator[None]:
+    """Fill a member's disk, and wait after the block until it accepts changes again."""
+    ballast = fill(member)
+    try:
+        yield
+    finally:
+        ballast.unlink()
+    configure(member, threshold=failover.PATIENT + 2)
+
+
+@contextmanager
 def read_only_pool(member: Daemon, *, is_readable: bool) -> Iterator[None]:
     """Turn a member's default pool read-only, and switch the host off after the block.
 
@@ -188,8 +199,7 @@ def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_row
         leader.start().wait_ready()
         failover.wait_for_voters(cluster)
     fence = Fence(full.directory)
-    ballast = fill(full)
-    try:
+    with full_disk(full):
 
         def is_deposed() -> bool:
             make_large_change(service.api)
@@ -202,14 +212,11 @@ def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_row
         service.writer.wait_for_rows("m1")
         assert "with all of its data" in service.command("force", "--yes")
         assert not service.missing_on("m2")
-    finally:
-        ballast.unlink()
 
 
 def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, service: Service) -> None:
     failover.shorten_lease(service.api, cluster[1])
-    ballast = fill(cluster[1])
-    try:
+    with full_disk(cluster[1]):
 
         def is_full() -> bool:
             make_large_change(service.api)
@@ -224,8 +231,6 @@ def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, 
         configure(service.api, threshold=failover.PATIENT)
         assert not service.missing_on("m2")
         assert service.status()["last_failover"]["lost_since"] is None
-    finally:
-        ballast.unlink()
 
 
 def test_restarted_daemon_answers_only_when_it_knows_the_state(cluster: Cluster, service: Service) -> None:
