@@ -6,6 +6,7 @@ The runtime driver confines path resolution to the container's root file system.
 import errno
 import os
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
@@ -33,6 +34,7 @@ blueprint = ApiBlueprint("instance_files", __name__)
 
 _CHUNK = 2**20
 """Bytes per read or write in a worker thread. With 256 KiB, throughput drops by a third."""
+_MAX_LINKS = 40
 _MAX_UNSIZED_BYTES = 64 * 2**20
 """Maximum bytes read from a file that reports no size, such as those in /proc."""
 _FILE_MODE = 0o644
@@ -98,12 +100,31 @@ def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]
     if status.type == "directory":
         return status, root.list(path)
     if status.type == "symlink":
-        return status, root.read_link(path)
+        return status, _link_target(root, path)
     descriptor, status = root.open(path)
     if status.size > _CHUNK:
         return status, descriptor
     with open(descriptor, "rb") as file:
         return status, (file.read(status.size) if status.size else _read_unsized(file)) or b""
+
+
+def _link_target(root: Root, path: str) -> str:
+    """Return a symlink's target as it is stored, unless `lxc file pull` would lose its way along the chain.
+
+    That client resolves each relative link of a chain from the directory of the first, so it gets the end of such a
+    chain. LXD makes all targets absolute instead, which breaks the links in a tree that is pulled.
+    """
+    current = PurePosixPath("/", path)
+    start = current.parent
+    is_misleading = False
+    with suppress(OSError):  # A dangling link.
+        for _ in range(_MAX_LINKS):
+            if root.status(str(current)).type != "symlink":
+                return str(current) if is_misleading else root.read_link(path)
+            target = root.read_link(str(current))
+            is_misleading |= current.parent != start and not target.startswith("/")
+            current = current.parent / target
+    return root.read_link(path)
 
 
 def _read_unsized(file: BinaryIO) -> bytes:

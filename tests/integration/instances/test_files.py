@@ -139,6 +139,16 @@ def test_reading_symlink_returns_its_target(server: Daemon, container: str, tmp_
     server.lxc("file", "pull", "-q", "-r", f"{container}/root/shown", f"{tmp_path}/pulled")
 
 
+def test_pull_follows_a_chain_of_symlinks_across_directories(server: Daemon, container: str) -> None:
+    put(server, container, "/root/zones", type="directory")
+    put(server, container, "/root/zones/Zulu", b"zone")
+    put(server, container, "/root/zones/UTC", b"Zulu", type="symlink")
+    for name, target in ("absolute", b"/root/zones/UTC"), ("relative", b"zones/UTC"), ("long", b"zone-absolute"):
+        put(server, container, f"/root/zone-{name}", target, type="symlink")
+        assert server.lxc("file", "pull", f"{container}/root/zone-{name}", "-").stdout == b"zone"
+    assert get(server, container, "/root/zones/UTC")[2] == b"Zulu\n"
+
+
 @pytest.fixture
 def small_file_system(server: Daemon, container: str) -> Iterator[None]:
     """A file system of 64 KiB at /small in the container."""
