@@ -114,18 +114,19 @@ def remove(directory: Path, name: str) -> None:
         (directory / f"{name}.{suffix}").unlink(missing_ok=True)
 
 
-def load_or_generate(directory: Path, name: str, addresses: Iterable[str] = ()) -> KeyPair:
+def load_or_generate(directory: Path, name: str) -> KeyPair:
     """Load a key pair from a state directory, generating and saving one if there is none."""
     pair = load(directory, name)
     if pair is None:
-        pair = generate(addresses)
+        pair = generate()
         save(directory, name, pair)
     return pair
 
 
-def generate(addresses: Iterable[str] = ()) -> KeyPair:
+def generate(addresses: Iterable[str] = ("127.0.0.1", "::1")) -> KeyPair:
     """Generate a self-signed key pair for TLS server and client use, valid for ten years.
 
+    The certificate names this host and `addresses`, by default the loopback addresses as in LXD.
     Uses P-384 instead of LXD's RSA 4096: handshakes cost a tenth as much, and all LXD clients accept it.
     """
     key = ec.generate_private_key(ec.SECP384R1())

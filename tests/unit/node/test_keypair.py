@@ -5,6 +5,7 @@ import stat
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from lxdnode.node.tls import keypair
 
@@ -46,3 +47,9 @@ def test_text_around_pem_certificate_is_ignored() -> None:
     created, other = keypair.generate(), keypair.generate()
     chain = f"Certificate:\n    Data: -----\n{created.certificate}\nsubject=issuer\r\n{other.certificate}\n"
     assert keypair.check(chain, created.key).fingerprint == created.fingerprint
+
+
+def test_generated_certificate_names_the_loopback_addresses() -> None:
+    certificate = x509.load_pem_x509_certificate(keypair.generate().certificate.encode())
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert list(map(str, names.get_values_for_type(x509.IPAddress))) == ["127.0.0.1", "::1"]
