@@ -178,7 +178,7 @@ def command_line(network: str, directory: Path, config: Mapping[str, str]) -> li
     return [
         "dnsmasq", "--strict-order", "--bind-interfaces", f"--pid-file={directory / _PID_FILE}",
         "--except-interface=lo", "--no-ping", f"--interface={network}", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra",
-        *_ipv4(directory, config), *_ipv6(network, directory, config), *_dns(directory, config),
+        *_ipv4(directory, config), *_ipv6(network, directory, config), *_dns(network, directory, config),
         f"--conf-file={directory / 'dnsmasq.raw'}", "-u", user,
     ]  # fmt: skip
 
@@ -231,12 +231,12 @@ def _dhcp_options(directory: Path) -> tuple[str, ...]:
     )
 
 
-def _dns(directory: Path, config: Mapping[str, str]) -> tuple[str, ...]:
+def _dns(network: str, directory: Path, config: Mapping[str, str]) -> tuple[str, ...]:
     if config.get("dns.mode") == "none":
         return ()
     domain = NETWORK.value(config, "dns.domain")
     remote = [f"--addn-hosts={directory / _REMOTE_NAMES}"] if is_fan(config) else []
-    return ("-s", domain, "-S", f"/{domain}/", *remote)
+    return (f"--interface-name=_gateway.{domain},{network}", "-s", domain, "-S", f"/{domain}/", *remote)
 
 
 def _users() -> dict[str, int]:

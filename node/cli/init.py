@@ -146,8 +146,7 @@ def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
     elif options.storage_backend:  # The other storage options require this one.
         raise ApiError("Storage has already been configured. Add further pools with: lxc storage create")
     if bridge := _new_bridge(client):
-        addresses = {"ipv4.address": "auto", "ipv6.address": "none"}
-        document["networks"] = [{"name": bridge, "type": "bridge", "config": addresses}]
+        document["networks"] = [{"name": bridge, "type": "bridge", "config": {}}]
         devices["eth0"] = {"type": "nic", "network": bridge, "name": "eth0"}
     return document
 

@@ -109,6 +109,8 @@ def test_client_gets_lease_dns_name_and_gateway(lab: Lab) -> None:
     assert (lease.hwaddr, lease.address, lease.hostname) == (HWADDR, address, "guest")
     run("ip", "-n", lab.client, "addr", "add", f"{address}/24", "dev", "eth0")
     run("ip", "netns", "exec", lab.client, "ping", "-c1", "-W2", "10.99.1.1")
+    gateway = run("ip", "netns", "exec", lab.client, "busybox", "nslookup", "-type=a", "_gateway.lxd", "10.99.1.1")
+    assert "_gateway.lxd\nAddress: 10.99.1.1" in gateway
     result = run("ip", "netns", "exec", lab.client, "busybox", "nslookup", "guest.lxd", "10.99.1.1")
     assert address in result
 

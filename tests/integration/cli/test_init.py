@@ -63,6 +63,8 @@ def test_network_options_allow_client_to_connect(fresh: Daemon) -> None:
 
 def test_second_run_keeps_storage_and_network(fresh: Daemon) -> None:
     fresh.command("init", "--auto")
+    bridge = fresh.get("/1.0/networks/lxdbr0")["config"]
+    assert bridge["ipv6.address"].startswith("fd42:") and bridge["ipv4.nat"] == bridge["ipv6.nat"] == "true"
     urls = ("/1.0/storage-pools?recursion=1", "/1.0/networks/lxdbr0", "/1.0/profiles/default")
     before = [fresh.get(url) for url in urls]
     fresh.command("init", "--auto", "--network-address=::")
