@@ -107,9 +107,13 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
     await _rsync(source, Destination(target), "--checksum", limit)
 
 
-async def copy_changes(source: Path, target: Destination, *, limit: str = "") -> None:
-    """Copy like `copy`, but read only the files whose size or modification time differs."""
-    await _rsync(source, target, EXACT_TIMES, limit)
+async def copy_changes(source: Path, target: Destination, *, limit: str = "", is_repeated: bool = False) -> None:
+    """Copy like `copy` to a destination with earlier versions of the files.
+
+    Args:
+        is_repeated: A pass has just been made, so read only the files whose size or modification time differs.
+    """
+    await _rsync(source, target, EXACT_TIMES, limit, *(() if is_repeated else ("--checksum",)))
 
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:

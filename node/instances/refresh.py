@@ -330,7 +330,8 @@ class _LocalSource:
             await fsutil.sync(path)  # A write through mmap updates the modification time only if the page was clean.
             await stage.update(copy)
             await fsutil.sync(path)
-            await stage.update(partial(_while_frozen, self._freezer, copy), is_repeated=True)
+            catch_up = partial(copy, is_repeated=True)
+            await stage.update(partial(_while_frozen, self._freezer, catch_up), is_repeated=True)
 
     def checkpoint_validator(self, snapshot: str) -> CheckpointValidator:
         return trust_checkpoint

@@ -55,8 +55,12 @@ FS_SOCKET = "fs"
 CRIU_SOCKET = "criu"
 SOCKET_NAMES = (CONTROL, FS_SOCKET)
 LIVE_SOCKET_NAMES = (*SOCKET_NAMES, CRIU_SOCKET)
-_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls"})
-"""rsync features that the source always offers. LXD ignores the last two."""
+_FIRST_PASS_CHECKSUM = frozenset({"first_pass_checksum"})
+"""The feature with which a refresh compares contents, since a file can change and keep its size and time. The second
+pass over a running source does not, because that source is frozen meanwhile.
+"""
+_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls"}) | _FIRST_PASS_CHECKSUM
+"""Features that the source always offers. LXD knows only the first two."""
 _COMPRESS = frozenset({"compress"})
 _HEADER_TIMEOUT = 30.0
 """Seconds within which a connected sink must send its header. The source container is locked during the wait."""
@@ -96,11 +100,13 @@ class VolumeToSend:
     Attributes:
         name: Name shown in progress reports.
         freeze: Context manager factory that freezes the container running on the volume.
+        is_repeated: This is the second pass over a running container.
     """
 
     name: str
     path: Path
     freeze: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+    is_repeated: bool = False
 
 
 @dataclass(frozen=True)
@@ -157,7 +163,7 @@ async def send(
     control, features = await sockets.get(CONTROL), _OFFERED_FEATURES | header.features
     if header.criu is not None:
         last = items[-1]
-        items = [*items[:-1], replace(last, freeze=partial(_synced, last.path)), last]
+        items = [*items[:-1], replace(last, freeze=partial(_synced, last.path)), replace(last, is_repeated=True)]
     offer = replace(header, fs=BTRFS, btrfs_features=BTRFS_FEATURES) if native else header
     await control.send(encode_header(replace(offer, features=features)))
     sink_header = await _receive_sink_header(control)
@@ -236,6 +242,12 @@ async def _receive_sink_header(control: Socket) -> Header:
         raise NodeError(f"The other server did not send its migration header within {_HEADER_TIMEOUT:g} s") from None
 
 
+def _features_of_pass(agreed: frozenset[str], is_repeated: bool) -> frozenset[str]:
+    """Return the rsync features that both sides use for one volume."""
+    features = agreed & rsync.FEATURES
+    return features | {"checksum"} if agreed & _FIRST_PASS_CHECKSUM and not is_repeated else features
+
+
 class _Sender:
     """Sends the volumes of a migration as the sink's header dictates.
 
@@ -245,7 +257,7 @@ class _Sender:
     def __init__(self, sockets: MigrationSockets, sink_header: Header, report: ProgressCallback, limit: str) -> None:
         self._sockets = sockets
         self._limit = limit
-        self._features = sink_header.features & rsync.FEATURES
+        self._features = sink_header.features
         self._btrfs_features = sink_header.btrfs_features
         self._is_block = sink_header.fs == BLOCK
         self._report = report
@@ -292,7 +304,8 @@ class _Sender:
             if self._is_block:
                 await files.send_all(block_volume_files.read(item.path))
             else:
-                await rsync.send(item.path, files, features=self._features, limit=self._limit)
+                features = _features_of_pass(self._features, item.is_repeated)
+                await rsync.send(item.path, files, features=features, limit=self._limit)
 
     @asynccontextmanager
     async def _report_failure(self) -> AsyncIterator[None]:
@@ -356,6 +369,8 @@ class Sink:
             only: For a refresh, the names of the missing snapshots.
         """
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
+        if only is not None:
+            self._features |= self.header.features & _FIRST_PASS_CHECKSUM
         if is_false(pool_config.get("rsync.compression")):
             self._features -= _COMPRESS
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
@@ -370,12 +385,18 @@ class Sink:
         if taken != criu:
             raise NodeError(_LIVE_NOT_REQUESTED)
 
-    async def receive_files(self, path: Path | rsync.Destination, name: str, socket: str = FS_SOCKET) -> None:
-        """Receive the next volume into `path` with rsync, or the checkpoint if `socket` is the CRIU websocket."""
+    async def receive_files(
+        self, path: Path | rsync.Destination, name: str, socket: str = FS_SOCKET, *, is_repeated: bool = False
+    ) -> None:
+        """Receive the next volume into `path` with rsync, or the checkpoint if `socket` is the CRIU websocket.
+
+        Args:
+            is_repeated: This is the second pass of a refresh from a running container.
+        """
         files = FilesystemChannel(await self._sockets.get(socket), name, self._report)
-        has_links = "links" in self._features
+        features = _features_of_pass(self._features, is_repeated)
         await self._run_until_source_fails(
-            partial(rsync.receive, path, files, features=self._features, list_first=has_links)
+            partial(rsync.receive, path, files, features=features, list_first="links" in features)
         )
 
     async def subvolumes(self) -> list[Subvolume]:

@@ -114,7 +114,7 @@ class ContainerSink:
         receive = partial(self._sink.receive_files, name=name)
         await stage.update(receive)
         if not snapshot and self._sink.header.criu is not None:  # The source is running: receive the final delta.
-            await stage.update(receive, is_repeated=True)
+            await stage.update(partial(receive, is_repeated=True), is_repeated=True)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
         """Receive the snapshot volumes, then the container's root volume."""

@@ -58,6 +58,21 @@ def test_refresh_updates_files_and_snapshots(cluster: Cluster, source: str, memb
         within(30, "the replaced files are deleted", lambda: not any(pool.glob(".replaced-*")))
 
 
+@pytest.mark.parametrize("member", [1, 2])
+def test_refresh_notices_new_content_of_the_same_size_and_time(cluster: Cluster, source: str, member: int) -> None:
+    server = cluster[1]
+
+    def release(version: bytes) -> None:
+        write(server, source, "version", version)
+        os.utime(server.mounted / f"storage-pools/default/containers/{source}/rootfs/root/version", (0, 0))
+
+    release(b"1.0")
+    with copy_of(server, source, "--target", cluster[member].name) as copy:
+        release(b"1.1")
+        server.lxc("copy", source, copy, "--refresh")
+        assert read(server, copy, "version") == b"1.1"
+
+
 @pytest.mark.slow
 def test_refresh_into_btrfs_pool(server: Daemon, fingerprint: str) -> None:
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
