@@ -33,6 +33,7 @@ from lxdnode.node.instances import creation, name_reservations, placement, sourc
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.backups import importer
+from lxdnode.node.instances.evacuation.manager import Job
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
@@ -383,12 +384,7 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
     if is_local_move or (body.migration and body.project and not request.query.get("target")):
         return _move_locally(request, container, body)
     if body.migration and request.query.get("target"):
-        return _move(
-            request,
-            container,
-            body.name or container.name,
-            body.live and request.services.containers.runner.checkpoints.is_available(),
-        )
+        return _move(request, container, body.name or container.name, body.live)
     if body.migration:
         live = request.services.containers.migrations.is_live(container.id, body.live)
         container_only = body.container_only or body.instance_only
@@ -417,7 +413,9 @@ def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost)
         raise Invalid(f"Cannot move a container to another member and another {other} at once: do one after the other")
     view, name = request.node.store.view(), body.name or container.name
     project = get_project(view, body.project or container.project).name
-    _check_movable(view, container, project, name)
+    if container.status.state != STOPPED:
+        raise Invalid(move_db.RUNNING_ERROR)
+    _check_new_name(view, container, project, name)
     if project != container.project:  # Fail before the volume is copied to another pool.
         placement.check_project(view, project, request.node.member)
         request.node.store.dry_run(lambda tx: instance_db.rename(tx, container.id, name, project))
@@ -438,9 +436,7 @@ def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost)
     return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
 
 
-def _check_movable(view: View, container: Expanded, project: str, name: str, live: bool = False) -> None:
-    if container.status.state != STOPPED and not live:
-        raise Invalid(move_db.RUNNING_ERROR)
+def _check_new_name(view: View, container: Expanded, project: str, name: str) -> None:
     if (project, name) != (container.project, container.name):
         validation.check_name_in_project(project, name)
         name_reservations.check_free(view, qualify(project, name), container.id)
@@ -470,7 +466,7 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
 
 
 def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
-    """Move a container and its data to another member. With `live`, it may be running."""
+    """Move a container and its data to another member. A running one is restarted, unless the move is `live`."""
     view, requestor = request.node.store.view(), request.caller.author
     target = placement.resolve_target(
         view, request.node, placement.Workload.of(container), request.query["target"], exclude={request.node.member}
@@ -479,17 +475,24 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
         raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid("Target node is offline: start that cluster member, or choose another target")
-    _check_movable(view, container, container.project, name, live)
+    own = request.services.containers
+    is_running = container.status.state != STOPPED
+    if is_running and live and not own.runner.checkpoints.is_available():
+        raise Invalid(
+            "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "
+            "package criu, or use --stateless to restart the container on the target"
+        )
+    _check_new_name(view, container, container.project, name)
     if backups := ", ".join(backup.name for _id, backup in backup_db.list_backups(view, container.id)):
         raise Invalid(f"Instance has backups, which a move would delete: download and delete them first ({backups})")
-    send = request.services.containers.moves.send
-    return start_operation(
-        request,
-        "Moving instance",
-        container.name,
-        lambda op: send(container.id, target, name, op.id, requestor, live_migration=live),
-        deferred_cancel=True,
-    )
+
+    async def move(operation: Operation) -> None:
+        if is_running and not live:
+            await own.evacuations.move_with_restart(Job(requestor, lambda _text: None), container.id, target, name)
+        else:
+            await own.moves.send(container.id, target, name, operation.id, requestor, live_migration=is_running)
+
+    return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.PROJECT)

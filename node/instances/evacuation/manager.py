@@ -77,6 +77,16 @@ class Evacuations:
 
         await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_container)
 
+    async def move_with_restart(self, job: Job, id: str, target: int, name: str) -> None:
+        """Stop a container of this member, move it to the member `target`, and start it there under `name`.
+
+        Raises:
+            NodeError: The move or the start failed. The container runs here again, unless the message says otherwise.
+        """
+        former = self._get(id).name
+        await self._relocate(job, id, target, policy.MIGRATE, name)
+        await self._start_or_return(job, id, self._node.member, former)
+
     async def _run(
         self,
         job: Job,
@@ -185,7 +195,7 @@ class Evacuations:
         if is_returning:
             await self._set_origin(job, instance, 0)
 
-    async def _start_or_return(self, job: Job, id: str, source: int) -> None:
+    async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
         """Start a container that has been moved. If it cannot start there, move it back to `source` and start it."""
         target = self._get(id).container.member
         try:
@@ -195,15 +205,16 @@ class Evacuations:
         except (NodeError, DriverError) as error:
             failure = f"It does not start on {self._name(target)}: {error}"
             try:
-                await self._relocate(job, id, source, policy.MIGRATE)
+                await self._relocate(job, id, source, policy.MIGRATE, former_name)
                 await self._start(job, id)
             except (NodeError, DriverError) as second:
                 raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
             raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
 
-    async def _relocate(self, job: Job, id: str, target: int, mode: str) -> None:
+    async def _relocate(self, job: Job, id: str, target: int, mode: str, name: str = "") -> None:
         self._check_reachable(target)
-        request = Relocation(self._node.member, target, mode, lifecycle_events.requestor_of(job.requestor))
+        new_name = "" if name == self._get(id).name else name
+        request = Relocation(self._node.member, target, mode, lifecycle_events.requestor_of(job.requestor), new_name)
         await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
 
     async def _start(self, job: Job, id: str) -> None:

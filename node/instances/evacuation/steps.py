@@ -24,19 +24,21 @@ logger = structlog.get_logger(__name__)
 
 
 class Relocation(msgspec.Struct):
-    """Request to move a container for an evacuation or restore.
+    """Request to move a container for an evacuation, a restore or a stateless move.
 
     Attributes:
-        member: ID of the member that is being evacuated or restored.
+        member: ID of the member that is being evacuated or restored, or that a stateless move leaves.
         target: ID of the member to move the container to.
         mode: `auto`, `migrate` or `live-migrate`.
         requestor: The client that asked for the evacuation or restore, for the lifecycle events.
+        name: The container's name after the move, or "" to keep it.
     """
 
     member: int
     target: int
     mode: str
     requestor: dict[str, str] = {}
+    name: str = ""
 
 
 class Resumption(msgspec.Struct):
@@ -101,7 +103,7 @@ class EvacuationSteps:
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
             elif live and (instance.status.stopped_for or self._needs_early_stop(id, request)):
                 await stop(live)
-        send = partial(self._moves.send, id, request.target, instance.name, requestor=requestor)
+        send = partial(self._moves.send, id, request.target, request.name or instance.name, requestor=requestor)
         if request.mode == policy.LIVE_MIGRATE:
             if self._runner.live(id):
                 self._runner.checkpoints.require("Unable to perform container live migration.")
@@ -119,8 +121,8 @@ class EvacuationSteps:
         await send(operation=str(uuid.uuid4()), stop=stop)
 
     def _needs_early_stop(self, id: str, request: Relocation) -> bool:
-        """Return whether a container is on a shared pool, where nothing can be copied while it runs."""
-        return request.mode != policy.LIVE_MIGRATE and self._moves.is_shared(id)
+        """Return whether nothing can be copied while a container runs: it is renamed, or on a shared pool."""
+        return request.mode != policy.LIVE_MIGRATE and (bool(request.name) or self._moves.is_shared(id))
 
     def _may_checkpoint(self, live: ContainerHandle) -> bool:
         return self._runner.checkpoints.is_available() and not live.is_frozen

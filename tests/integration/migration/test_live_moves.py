@@ -278,7 +278,9 @@ def test_container_resumes_on_source_when_restore_fails(cluster: Cluster, counte
     assert counter.run("wget -qO- http://127.0.0.1:7000/count") == 0
     left = cluster[2].directory / "storage-pools/default/containers/c"
     within(10, "the target has deleted its copy", lambda: not left.exists())
-    with pytest.raises(ApiError, match="Container is running. Stop it first"):
-        counter.api.post(f"{counter.url}?target=m2", {"name": "c", "migration": True, "live": False})
+    counter.api.patch(counter.url, {"config": {"boot.host_shutdown_timeout": "1"}})
+    with pytest.raises(ApiError, match="does not start on m2.*It is running on m1 again"):
+        counter.api.post(f"{counter.url}?target=m2", {"name": "d", "migration": True, "live": False})
+    assert where(counter) == ("m1", "Running")
     with pytest.raises(ApiError, match='source "c" and target "d" name be identical'):
         counter.api.post(f"{counter.url}?target=m2", {"name": "d", "migration": True})

@@ -60,8 +60,11 @@ def test_move_keeps_config_files_and_snapshots(cluster: Cluster, name: str, new:
     assert cluster[2].request("GET", f"/1.0/containers/{name}{new}/files?path=/root/big")[2] == big
     cluster[2].put(f"/1.0/containers/{name}{new}/state", {"action": "start"})
     assert cluster[1].lxc("exec", "-T", name + new, "--", "stat", "-c", "%u", "/root/mark").stdout == b"1000\n"
-    with pytest.raises(ApiError, match="^Container is running. Stop it first$"):
-        cluster[1].post(f"/1.0/containers/{name}{new}?target=m1", {"name": name, "migration": True, "live": False})
+    for old, renamed, target in (name + new, name, "m1"), (name, name + new, "m3"):  # A running one is restarted.
+        cluster[2].lxc("exec", "-T", old, "--", "touch", f"/root/to-{target}")
+        cluster[2].lxc("move", old, renamed, "--stateless", "--target", target)
+        assert cluster[2].get(f"/1.0/containers/{renamed}")["location"] == target
+        cluster[2].lxc("exec", "-T", renamed, "--", "rm", f"/root/to-{target}")
     cluster[1].put(f"/1.0/containers/{name}{new}/state", {"action": "stop", "force": True})
     cluster[1].put(f"/1.0/containers/{name}{new}", {"restore": "before"})
     assert mark(cluster, name + new) == "first"

@@ -281,16 +281,8 @@ function Configuration({ url }: { url: string }) {
 function Move({ instance, url }: Props) {
   const { api } = useScope();
   const targets = useTargets().filter((name) => name !== instance.location);
-  const move = async (target: string, live: boolean) => {
-    const setState = (action: string) => call("PUT", api(`${url}/state`), { action, timeout: 60 });
-    const restarts = isActive(instance) && !live;
-    if (restarts) await setState("stop");
-    try {
-      await call("POST", api(url, { target }), { name: instance.name, migration: true, live });
-    } finally {
-      if (restarts) await setState("start");
-    }
-  };
+  const move = (target: string, live: boolean) =>
+    call("POST", api(url, { target }), { name: instance.name, migration: true, live });
   if (!targets.length) return null;
   return (
     <DialogAction
