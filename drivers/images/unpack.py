@@ -41,6 +41,9 @@ _HAS_FILES = 'tar "$0" -tf /image | grep -qE "^[./]*rootfs/."'
 _HAS_ROOT = f'{_HAS_FILES} || {{ tar "$0" -tf /image | grep -qE "^[./]*rootfs/?$" && {_NO_TRAILING_DATA}; }}'
 """An empty rootfs counts only if nothing follows the tarball, since a metadata tarball may contain one too."""
 _SQUASHFS_HAS_ROOT = 'unsquashfs -l /image rootfs | grep -q "^squashfs-root/rootfs"'
+_ENDS_PROPERLY = 'set -o pipefail; tar "$0" -tf /image --block-number | tail -n 1 | grep -qE ": .. ($1) ..$"'
+_SQUASHFS_SIZE = slice(40, 48)
+"""The field of a squashfs superblock that has the size of the file system in bytes."""
 
 
 @dataclass(frozen=True)
@@ -75,14 +78,18 @@ FORMATS = (
 )
 
 
+def _read_head(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(_HEAD)
+
+
 def detect(path: Path) -> Format:
     """Detect the format of an image file.
 
     Raises:
         DriverError: The format is not supported.
     """
-    with path.open("rb") as file:
-        head = file.read(_HEAD)
+    head = _read_head(path)
     for known in FORMATS:
         if known.matches(head):
             return known
@@ -110,6 +117,23 @@ async def check_split(image: Path, rootfs: Path | None) -> None:
         raise DriverError(message) from error
     if rootfs and kind.extension == ".tar" and (await trio.Path(image).stat()).st_size % _HEAD:
         raise DriverError(message)  # tar ignores a trailing partial block.
+
+
+async def check_complete(archive: Path) -> None:
+    """Raise DriverError if an image file is truncated or damaged. A tarball is read to its end."""
+    kind = detect(archive)
+    message = "The image file is truncated or damaged. Download or build it again"
+    if kind.squashfs:
+        size = int.from_bytes(_read_head(archive)[_SQUASHFS_SIZE], "little")
+        if (await trio.Path(archive).stat()).st_size < max(size, _SQUASHFS_SIZE.stop):
+            raise DriverError(message)
+        return
+    # tar accepts a file that is cut between two members, which only a decompressor would notice.
+    endings = "Block of NULs" if kind.extension == ".tar" else "Block of NULs|End of File"
+    try:
+        await sandbox.run("bash", "-c", _ENDS_PROPERLY, _decompress_option(kind), endings, reads={"/image": archive})
+    except DriverError as error:
+        raise DriverError(message) from error
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:

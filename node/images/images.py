@@ -14,7 +14,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyExists, Forbidden, NodeError, NotFound, Unavailable
 from lxdnode.node.images import db
 from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
-from lxdnode.node.images.metadata import check_file_boundary, describe
+from lxdnode.node.images.metadata import check_file_boundary, check_not_truncated, describe
 from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -40,6 +40,7 @@ class UploadOptions:
         expected: The expected fingerprint, or "" for any.
         times: Creation and expiry time, or None to use those in metadata.yaml.
         is_trusted: An administrator uploads the image.
+        is_published: This daemon has just packed the image, so it is complete.
     """
 
     filename: str = ""
@@ -50,6 +51,7 @@ class UploadOptions:
     times: tuple[float, float] | None = None
     project: str = DEFAULT_PROJECT
     is_trusted: bool = True
+    is_published: bool = False
 
 
 class Images:
@@ -124,6 +126,9 @@ class Images:
         if options.expected or files.rootfs or not options.is_trusted:
             with interruptible():
                 await check_file_boundary(files)
+        if not options.is_published:
+            with interruptible():
+                await check_not_truncated(files)
         point_of_no_return()
         created_at, expires_at = options.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(

@@ -4,7 +4,7 @@ import time
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
-from lxdnode.drivers.images.unpack import check_split
+from lxdnode.drivers.images.unpack import check_complete, check_split
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.files import ImageFiles
 from lxdnode.node.images.records import Image
@@ -17,6 +17,14 @@ async def check_file_boundary(files: ImageFiles) -> None:
     """
     try:
         await check_split(files.image, files.rootfs)
+    except DriverError as error:
+        raise NodeError(str(error)) from None
+
+
+async def check_not_truncated(files: ImageFiles) -> None:
+    """Raise NodeError if the file with an image's root file system is truncated or damaged."""
+    try:
+        await check_complete(files.rootfs or files.image)
     except DriverError as error:
         raise NodeError(str(error)) from None
 

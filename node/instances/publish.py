@@ -95,7 +95,8 @@ async def publish(
             raise NodeError(str(error)) from None
         if wanted.project in image_db.projects_with(node.store.view(), incoming.fingerprint):
             raise NodeError(f"The image already exists: {incoming.fingerprint}")
-        return await images.import_upload(incoming, replace(wanted, times=(time.time(), _NEVER)), requestor)
+        options = replace(wanted, times=(time.time(), _NEVER), is_published=True)
+        return await images.import_upload(incoming, options, requestor)
 
 
 def _find(view: View, id: str, snapshot: str) -> Expanded:

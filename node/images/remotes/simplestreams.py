@@ -145,15 +145,28 @@ def _listed(server: str, products: Products) -> Iterator[_Listed]:
             ):
                 continue
             image = _image(product, version, serial, created_at, architecture)
+            image = msgspec.structs.replace(image, filename=remote_image.files[0].url.rpartition("/")[2])
             yield _Listed(product, replace(remote_image, image=image), created_at)
 
 
 def _found(server: str, version: _Version) -> FoundImage | None:
-    """Return the files of a product version, preferring squashfs to a tarball, or None if any are missing."""
+    """Return the files of a product version, or None if any are missing.
+
+    A split image is preferred to a single file, and squashfs to a tarball. Incus's servers use their own name in the
+    file types.
+    """
     by_type = {item.ftype: item for item in version.items.values()}
-    metadata = by_type.get("lxd.tar.xz")
-    if metadata is None:
+    metadata = by_type.get("lxd.tar.xz") or by_type.get("incus.tar.xz")
+    if metadata and (split := _found_split(server, metadata, by_type)):
+        return split
+    unified = by_type.get("lxd_combined.tar.gz") or by_type.get("incus_combined.tar.gz")
+    if unified is None or not is_fingerprint(unified.sha256):
         return None
+    file = RemoteFile(PARTS[0], f"{server}/{unified.path}", unified.sha256)
+    return FoundImage(unified.sha256, size=unified.size, files=(file,))
+
+
+def _found_split(server: str, metadata: _Item, by_type: Mapping[str, _Item]) -> FoundImage | None:
     combined = {"squashfs": metadata.combined_squashfs_sha256, "root.tar.xz": metadata.combined_rootxz_sha256}
     for kind, own in combined.items():
         fingerprint = own or metadata.combined_sha256
@@ -176,11 +189,9 @@ def _image(product: _Product, version: _Version, serial: str, created_at: float,
         # Truncated, since each version has its own copy.
         "description": f"{product.os:.100} {product.release_title:.100} {product.arch}{label} ({serial})",
     }
-    *_, metadata = [item for item in version.items.values() if item.ftype == "lxd.tar.xz"]
     return Image(
         size=0,
         architecture=architecture,
-        filename=metadata.path.rpartition("/")[2],
         properties={name: value for name, value in properties.items() if value},
         created_at=created_at,
         expires_at=_parse_date(product.support_eol[:100], "%Y-%m-%d") or 0.0,
@@ -269,6 +280,6 @@ class SimplestreamsServer:
         return (await self._listings.get(self._server, self._connect_options)).find(name)
 
     async def download(self, remote_image: FoundImage, write: Write) -> None:
-        """Download an image's metadata and rootfs files, verifying the hash of each, and pass them to `write`."""
+        """Download an image's files, verifying the hash of each, and pass them to `write`."""
         for file in remote_image.files:
             await fetch(file, self._connect_options, write)

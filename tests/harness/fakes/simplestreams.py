@@ -11,23 +11,23 @@ from tests.harness.fakes import https_server
 class SimplestreamsRemote:
     """A simplestreams remote at a new `url`, so that no daemon has cached its index.
 
-    `kind` is "squashfs" or "root.tar.xz", and each `seed` gives a different image. `fingerprint` and `paths` identify
-    the image and its files.
+    `kind` is "squashfs", "root.tar.xz" or the file type of a single-file image, and each `seed` gives a different
+    image. `fingerprint` and `paths` identify the image and its files.
     """
 
     def __init__(self, site: https_server.HttpsSite, path: str, kind: str = "squashfs", seed: int = 1) -> None:
         self.url = site.url + path
-        halves = busybox.split(
-            busybox.assemble(busybox.find_busybox(), padding=1, seed=seed), squashfs=kind == "squashfs"
-        )
-        self.fingerprint = hashlib.sha256(b"".join(halves)).hexdigest()
-        self.paths = [f"{path}/images/lxd.tar.xz", f"{path}/images/rootfs"]
-        site.files |= dict(zip(self.paths, halves, strict=True))
-        combined = {"squashfs": "combined_squashfs_sha256", "root.tar.xz": "combined_rootxz_sha256"}[kind]
-        items = {
-            "meta": {**item("lxd.tar.xz", "images/lxd.tar.xz", halves[0]), combined: self.fingerprint},
-            "root": item(kind, "images/rootfs", halves[1]),
-        }
+        parts = busybox.assemble(busybox.find_busybox(), padding=1, seed=seed)
+        is_unified = "combined" in kind
+        files = [busybox.unified(parts)] if is_unified else busybox.split(parts, squashfs=kind == "squashfs")
+        self.fingerprint = hashlib.sha256(b"".join(files)).hexdigest()
+        self.paths = [f"{path}/images/lxd.tar.xz", f"{path}/images/rootfs"][: len(files)]
+        site.files |= dict(zip(self.paths, files, strict=True))
+        items = {"meta": item(kind if is_unified else "lxd.tar.xz", "images/lxd.tar.xz", files[0])}
+        if not is_unified:
+            combined = {"squashfs": "combined_squashfs_sha256", "root.tar.xz": "combined_rootxz_sha256"}[kind]
+            items["meta"][combined] = self.fingerprint
+            items["root"] = item(kind, "images/rootfs", files[1])
         product = {
             "aliases": "bb/3.8,bb", "arch": "amd64", "os": "Busybox", "release": "3.8", "release_title": "3.8",
             "support_eol": "2030-05-01", "versions": {"20180720_13:00": {"items": items}, "short": {"items": items}},

@@ -54,7 +54,15 @@ def here(member: Daemon) -> str:
     return f"{CONTAINERS}?target={member.name}"
 
 
-@pytest.mark.parametrize(("kind", "name"), [("squashfs", "bb"), ("root.tar.xz", "bb/3.8/amd64")])
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        ("squashfs", "bb"),
+        ("root.tar.xz", "bb/3.8/amd64"),
+        ("lxd_combined.tar.gz", "bb"),
+        ("incus_combined.tar.gz", "bb"),
+    ],
+)
 def test_simplestreams_image_is_downloaded(site: https_server.HttpsSite, member: Daemon, kind: str, name: str) -> None:
     streams = SimplestreamsRemote(site, f"/{kind}", kind)
     done = member.post(IMAGES, {"source": streams.source(alias=name)})

@@ -1,5 +1,6 @@
 """Image upload, export, aliases, publishing, access control and transfer between members."""
 
+import gzip
 import hashlib
 import io
 import json
@@ -36,6 +37,23 @@ def another(seed: int) -> bytes:
 
 def remove(member: Daemon, fingerprint: str) -> None:
     member.delete(f"{IMAGES}/{fingerprint}")
+
+
+def test_truncated_image_is_refused(server: Daemon, image: bytes, tmp_path: Path) -> None:
+    plain = gzip.decompress(image)
+    with tarfile.open(fileobj=io.BytesIO(plain)) as archive:
+        last_member = archive.getmembers()[-1].offset
+    before = server.get(IMAGES)
+    for cut in (image[:300_000], image[:-4], plain[:300_000], plain[:last_member], gzip.compress(plain[:300_000])):
+        with pytest.raises(ApiError, match="truncated or damaged"):
+            upload(server, cut)
+    for is_squashfs in (False, True):
+        metadata, root = busybox.split(busybox.assemble(busybox.find_busybox()), squashfs=is_squashfs)
+        (tmp_path / "metadata").write_bytes(metadata)
+        (tmp_path / "root").write_bytes(root[:300_000])
+        done = server.lxc("image", "import", f"{tmp_path}/metadata", f"{tmp_path}/root", check=False)
+        assert b"truncated or damaged" in done.stderr
+    assert server.get(IMAGES) == before
 
 
 def test_image_is_uploaded_shown_exported_and_deleted(server: Daemon, image: bytes) -> None:
