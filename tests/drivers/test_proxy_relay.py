@@ -79,6 +79,23 @@ async def test_server_that_is_sending_learns_that_its_client_is_gone(start_proxy
             assert await read_all(server) == bytes(400_000)
 
 
+@pytest.mark.parametrize("prefix", ["", "@"])
+async def test_clients_wait_while_the_backlog_of_a_unix_socket_is_full(
+    start_proxy: StartProxy, tmp_path: Path, prefix: str
+) -> None:
+    name = f"{prefix}{tmp_path}/t"
+    async with await listening(socket.AF_UNIX, name.replace("@", "\0")) as target:
+        target.socket.listen(0)
+        await start_proxy(Address("unix", f"{tmp_path}/entry", 0), Address("unix", name, 0))
+        messages = [b"%d" % number for number in range(50)]
+        for message in messages:
+            async with await trio.open_unix_socket(tmp_path / "entry") as client:
+                await client.send_all(message)
+        for message in messages:
+            async with await target.accept() as server:
+                assert await read_all(server) == message
+
+
 async def test_symlinks_to_a_host_socket_are_followed_only_outside_pools(
     start_proxy: StartProxy, tmp_path: Path
 ) -> None:

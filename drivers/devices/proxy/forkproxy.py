@@ -30,7 +30,7 @@ from lxdnode.drivers.linux.process import start_time
 RELAY = Path(__file__).with_name("_relay")
 """The program that `pip install` builds from `relay.c`."""
 _CLONE_NEWNET = 0x40000000
-_BACKLOG = 128
+_BACKLOG = socket.SOMAXCONN
 _WILDCARDS = ("", "0.0.0.0", "::")
 _PRIVILEGED_PORTS = range(1024)
 _MAX_CONNECTIONS, _RESERVED_FDS = 16384, 64

@@ -64,6 +64,8 @@ struct listener {
     struct watch watch;
     char target_port[6];
     struct listener *next_paused;
+    int waiting_client; /* Accepted while the target's backlog was full, or -1. */
+    int retry_ms;
 };
 
 /* Data that was received, and the descriptors that came with it. */
@@ -309,10 +311,10 @@ static void expire_after(struct session *session, int milliseconds)
     TAILQ_INSERT_TAIL(&expiring, session, link);
 }
 
-/* Returns a session that is connecting to the listener's target, or NULL. It owns `client` in either case. */
-static struct session *open_session(struct listener *listener, int client, void (*ready)(struct watch *, uint32_t))
+/* Returns a session between two sockets, or NULL if `server` is -1. It owns both in either case. */
+static struct session *open_session(struct listener *listener, int client, int server,
+                                    void (*ready)(struct watch *, uint32_t))
 {
-    int server = connect_to_target(listener);
     struct session *session = server >= 0 ? calloc(1, sizeof *session) : NULL;
     if (!session) {
         close(server);
@@ -475,22 +477,24 @@ static void pause_listener(struct listener *listener)
     paused = listener;
 }
 
-static void accept_client(struct watch *watch, uint32_t events)
+/*
+ * A Unix socket with a full backlog refuses a non-blocking connect, and no event says when it has room. The client then
+ * waits for another attempt, and later clients wait in the listener's own backlog.
+ */
+static void connect_client(struct listener *listener, int client)
 {
-    struct listener *listener = (struct listener *)watch;
-    if (session_count >= options.max_sessions) {
+    errno = 0;
+    int server = connect_to_target(listener), on = 1;
+    if (server < 0 && errno == EAGAIN) {
+        listener->waiting_client = client;
+        listener->retry_ms += listener->retry_ms < ACCEPT_RETRY_MS;
+        resume_time = now_ms() + listener->retry_ms;
         pause_listener(listener);
         return;
     }
-    int client = accept4(watch->fd, NULL, NULL, SOCK_NONBLOCK), on = 1;
-    if (client < 0) {
-        if (errno != EAGAIN && errno != ECONNABORTED) { /* Out of descriptors or memory. */
-            resume_time = now_ms() + ACCEPT_RETRY_MS;
-            pause_listener(listener);
-        }
-        return;
-    }
-    struct session *session = open_session(listener, client, stream_ready);
+    listener->waiting_client = -1;
+    listener->retry_ms = 0;
+    struct session *session = open_session(listener, client, server, stream_ready);
     if (!session)
         return;
     /* The peers have already decided when to send. This fails harmlessly for other protocols. */
@@ -499,6 +503,22 @@ static void accept_client(struct watch *watch, uint32_t events)
     session->connecting = true;
     if ((options.proxy_protocol && !hold_proxy_header(&session->client)) || !wait_for(&session->server.watch, EPOLLOUT))
         close_session(session);
+}
+
+static void accept_client(struct watch *watch, uint32_t events)
+{
+    struct listener *listener = (struct listener *)watch;
+    if (session_count >= options.max_sessions) {
+        pause_listener(listener);
+        return;
+    }
+    int client = accept4(watch->fd, NULL, NULL, SOCK_NONBLOCK);
+    if (client >= 0) {
+        connect_client(listener, client);
+    } else if (errno != EAGAIN && errno != ECONNABORTED) { /* Out of descriptors or memory. */
+        resume_time = now_ms() + ACCEPT_RETRY_MS;
+        pause_listener(listener);
+    }
 }
 
 /* UDP clients. Each has its own socket to the target, which routes the replies. What cannot be sent is dropped. */
@@ -521,7 +541,7 @@ static struct session *session_of(const struct session *key)
         return *known;
     if (session_count >= MAX_UDP_SESSIONS || session_count >= 2 * options.max_sessions) /* One descriptor each. */
         close_session(TAILQ_FIRST(&expiring));
-    struct session *session = open_session(key->listener, -1, relay_reply);
+    struct session *session = open_session(key->listener, -1, connect_to_target(key->listener), relay_reply);
     if (!session)
         return NULL;
     session->address = key->address;
@@ -554,10 +574,14 @@ static int run_timers(void)
     while (paused && session_count < options.max_sessions) {
         if (now < resume_time)
             return resume_time - now;
-        if (wait_for(&paused->watch, EPOLLIN))
-            paused = paused->next_paused;
-        else
+        struct listener *listener = paused;
+        if (!wait_for(&listener->watch, EPOLLIN)) {
             resume_time = now + ACCEPT_RETRY_MS;
+            continue;
+        }
+        paused = listener->next_paused;
+        if (listener->waiting_client >= 0)
+            connect_client(listener, listener->waiting_client);
     }
     return TAILQ_EMPTY(&expiring) ? -1 : TAILQ_FIRST(&expiring)->deadline - now;
 }
@@ -635,7 +659,7 @@ static void parse_options(int argc, char **argv)
 
 static void read_listeners(void)
 {
-    struct listener next = {.watch.ready = options.listen == UDP ? relay_datagram : accept_client};
+    struct listener next = {.watch.ready = options.listen == UDP ? relay_datagram : accept_client, .waiting_client = -1};
     while (scanf("%d %5s", &next.watch.fd, next.target_port) == 2) {
         struct listener *listener = malloc(sizeof next);
         require(listener, "allocate memory");
