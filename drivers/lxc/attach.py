@@ -19,6 +19,8 @@ _ATTEMPTS_WITH_INTERCEPTION = 10
 """Without AppArmor, liblxc races with itself: a command can send its seccomp listener before its PID has been sent on
 the same socket. On a busy host, that fails up to a fifth of the attempts, before the command is executed.
 """
+_PROCESSES_TO_ATTACH = 2
+"""liblxc starts a command from an intermediate process, which counts towards `limits.processes` too."""
 UNKNOWN_STATUS = -1
 """Exit status of a command whose exit was not observed."""
 
@@ -131,6 +133,6 @@ def _process_limit_reason(groups: ContainerCgroups) -> str:
     liblxc does not report this cause when it fails to start a command.
     """
     now, limit = groups.read("pids", "pids.current") or "", groups.read("pids", "pids.max") or ""
-    if not (now.isdigit() and limit.isdigit() and int(now) >= int(limit)):
+    if not (now.isdigit() and limit.isdigit() and int(now) + _PROCESSES_TO_ATTACH > int(limit)):
         return ""
     return f"the container has reached limits.processes ({limit}). Raise the limit or stop some processes"

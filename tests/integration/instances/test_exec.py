@@ -325,6 +325,7 @@ def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     def held() -> int:  # Skip Raft log files, which are opened on first write.
         return sum(not one.readlink().is_relative_to(server.directory) for one in directory.iterdir())
 
+    one_more = server.get(f"/1.0/containers/{container}/state")["processes"] + 1
     before = within(5, "the descriptors can be counted", held)
     for _ in range(5):
         server.lxc("exec", "-T", container, "--", "sh", "-c", "echo x; exit 1", check=False)
@@ -333,6 +334,9 @@ def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     for terminal in ("-t", "-T"):  # These commands fail to start.
         refused = server.lxc("exec", terminal, container, "--", "true", check=False)
         assert refused.returncode == 1 and b"has reached limits.processes (1)" in refused.stderr
+    server.patch(f"/1.0/containers/{container}", {"config": {"limits.processes": str(one_more)}})
+    done = server.lxc("exec", "-T", container, "--", "true", check=False)
+    assert done.returncode == 0 or b"has reached limits.processes" in done.stderr  # A process may have ended.
     server.patch(f"/1.0/containers/{container}", {"config": {"limits.processes": ""}})
     within(5, "the descriptors are closed", lambda: held() <= before)
 
