@@ -253,6 +253,8 @@ ADDITIONAL = (
     Extension("projects_restricted_cluster_target", "full"),
     Extension("projects_restricted_intercept", "full"),
     Extension("projects_networks_restricted_access", "full"),
+    Extension("projects_limits_disk_pool", "full"),
+    Extension("projects_restricted_storage_pool_access", "full"),
     Extension("projects_compression", "full"),
     Extension("projects_images_remote_cache_expiry", "full"),
     Extension("projects_images_auto_update", "full"),

@@ -7,7 +7,7 @@ from enum import Enum
 from lxdnode.api.request import ApiRequest
 from lxdnode.drivers.config import format_size
 from lxdnode.node.errors import Forbidden, TooLarge
-from lxdnode.node.projects import limits
+from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE, get_project
 
 
@@ -81,6 +81,18 @@ def limit_upload(request: ApiRequest, chunks: AsyncIterator[bytes]) -> AsyncIter
     if (disk := limits.configured(project).get(limits.DISK)) is not None:
         bounds.append((disk, f'"{limits.DISK}" of project "{project.name}"'))
     return _at_most(chunks, *min(bounds))
+
+
+def max_backup_size(request: ApiRequest) -> int | None:
+    """Return the bytes to which a restricted client's backup may decompress, or None if there is no limit.
+
+    Snapshots count towards no limit, so there is none in a project that allows them.
+    """
+    view = request.node.store.view()
+    if request.caller.is_admin or restrictions.allows(view, request.project, restrictions.SNAPSHOTS):
+        return None
+    disk = limits.configured(get_project(view, request.project)).get(limits.DISK)
+    return disk and 2 * disk  # Leave room for tar's headers.
 
 
 async def _at_most(chunks: AsyncIterator[bytes], limit: int, reason: str) -> AsyncIterator[bytes]:

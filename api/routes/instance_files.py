@@ -6,7 +6,7 @@ The runtime driver confines path resolution to the container's root file system.
 import errno
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
@@ -23,11 +23,14 @@ from lxdnode.api.responses import Upgrade, empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import capabilities
 from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
-from lxdnode.drivers.linux.files import Attributes, Root, Status
+from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, file_system_type
+from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
-from lxdnode.node.instances.files import check_write_persists, open_root, serve_sftp
+from lxdnode.node.instances.files import check_write_persists, has_memory_limit, open_root, serve_sftp, write_to_memory
 from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.timeutil import to_datetime
 
 blueprint = ApiBlueprint("instance_files", __name__)
@@ -62,8 +65,11 @@ async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from a container."""
     container = await find_local_container(request)
     path = _path(request)
+    is_limited = has_memory_limit(request.services.containers.runner.live(container.id))
     try:
-        status, content = await _in_root(request, container, lambda root: _read(root, path), _open_descriptors)
+        status, content = await _in_root(
+            request, container, lambda root: _read(root, path, is_limited), _open_descriptors
+        )
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(f"File '{path}' not found") from None
     headers = _headers(status)
@@ -91,10 +97,13 @@ def _sanitize_names(names: list[str]) -> list[str]:
     return list(dict.fromkeys(os.fsencode(name).decode(errors="replace") for name in names))
 
 
-def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]:
+def _read(root: Root, path: str, is_limited: bool) -> tuple[Status, list[str] | str | bytes | int]:
     """Return a path's status and content: directory entries, a symlink target, bytes, or a large file's descriptor.
 
     Files that report no size, such as those in /proc, are read to EOF.
+
+    Args:
+        is_limited: The container has a memory limit.
     """
     status = root.status(path)
     if status.type == "directory":
@@ -102,6 +111,11 @@ def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]
     if status.type == "symlink":
         return status, _link_target(root, path)
     descriptor, status = root.open(path)
+    if (
+        is_limited and file_system_type(descriptor) == RAMFS
+    ):  # Reading a hole would allocate the daemon's memory for good.
+        os.close(descriptor)
+        raise PermissionError(errno.EPERM, "A ramfs can only be read within limits.memory. Use lxc exec or SFTP")
     if status.size > _CHUNK:
         return status, descriptor
     with open(descriptor, "rb") as file:
@@ -223,18 +237,27 @@ async def _write(request: ApiRequest, container: Expanded, path: str, attributes
     """Stream the request body into a file in the container. A small body needs only two worker thread calls."""
     pieces = _pieces(request.stream())
     first = await anext(pieces)
+    runner = request.services.containers.runner
 
-    def begin(root: Root) -> int:
+    def begin(root: Root) -> tuple[int, ContainerHandle | None]:
+        """Open the file. Return its descriptor, and the container if the data must be charged to its memory."""
+        live = runner.live(container.id)
         descriptor = root.create(path, _effective(request, root, attributes, _FILE_MODE), append)
         try:
+            if has_memory_limit(live) and file_system_type(descriptor) in (TMPFS, RAMFS):
+                return descriptor, live
             _write_all(descriptor, first)
         except OSError:
             os.close(descriptor)
             raise
-        return descriptor
+        return descriptor, None
 
-    descriptor = await _in_root(request, container, begin, lambda opened: [opened])
+    descriptor, charged = await _in_root(request, container, begin, lambda opened: [opened[0]])
     try:
+        if charged:
+            async with aclosing(prepend(first, pieces)) as body:
+                await write_to_memory(container.id, charged, descriptor, body)
+            return
         async for piece in pieces:
             await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(container.id))
     finally:
@@ -254,8 +277,9 @@ async def _pieces(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 def _write_all(descriptor: int, data: bytes) -> None:
     view = memoryview(data)
-    while view:
-        view = view[os.write(descriptor, view) :]
+    with capabilities.suspended(capabilities.SYS_RESOURCE):
+        while view:
+            view = view[os.write(descriptor, view) :]
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/files", permission=Permission.PROJECT, extension="file_delete")
@@ -293,7 +317,10 @@ async def _in_root(
     """
 
     def do() -> T:
-        with open_root(request.node, request.services.containers.runner, container.id) as root:
+        with (
+            open_root(request.node, request.services.containers.runner, container.id) as root,
+            capabilities.suspended(capabilities.SYS_RESOURCE),
+        ):
             return work(root)
 
     try:

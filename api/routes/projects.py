@@ -143,7 +143,9 @@ async def show_project_state(request: ApiRequest) -> Response:
     await take_turn()
     maximums = limits.configured(record)
     resources = {
-        limit.removeprefix("limits."): ProjectResource(maximums.get(limit, -1), usage)
+        limit.replace(limits.POOL_PREFIX, "disk.", 1).removeprefix("limits."): ProjectResource(
+            maximums.get(limit, -1), usage
+        )
         for limit, usage in limits.usage(view, record.name).items()
     }
     return sync(ProjectState(resources))

@@ -11,7 +11,9 @@ from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.node.cluster_resources import db as definition_db
-from lxdnode.node.projects.records import profile_url
+from lxdnode.node.errors import NotFound
+from lxdnode.node.projects import limits, restrictions
+from lxdnode.node.projects.records import find_project, profile_url
 from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.records import POOLS, custom_volume_url
 from lxdnode.node.storage.records import Pool as Record
@@ -28,7 +30,12 @@ async def list_pools(request: ApiRequest) -> Response:
     """List the storage pools sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     pools = sorted(
-        ((id, record) for id, record in view.all(POOLS) if record.phase != "deleting"), key=lambda item: item[1].name
+        (
+            (id, record)
+            for id, record in view.all(POOLS)
+            if record.phase != "deleting" and not _is_hidden(request, view, record.name)
+        ),
+        key=lambda item: item[1].name,
     )
     if request.recursion:
         await take_turn()  # The users of each may be all containers.
@@ -72,6 +79,7 @@ async def show_pool(request: ApiRequest) -> Response:
     """
     view = await request.view()
     id, record = view.get_by_name(POOLS, request.arguments["name"])
+    _check_visible(request)
     target = request.target(view)
     etag = _etag(request, view, record, target) if request.caller.is_admin else None
     return sync(_render(request, view, id, record, target), etag=etag)
@@ -143,8 +151,23 @@ async def show_resources(request: ApiRequest) -> Response:
     """Get a storage pool's space and inode usage on one member."""
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
+    _check_visible(request)
     usage = await request.services.storage.driver(request.arguments["name"]).resources()
     return sync(Resources(Space(usage.total, usage.used), Inodes(usage.inodes_used, usage.inodes_total)))
+
+
+def _is_hidden(request: ApiRequest, view: View, pool: str) -> bool:
+    """Return whether the request's project may not use a pool at all."""
+    project = find_project(view, request.project)
+    return project is not None and (
+        not restrictions.allows_pool(project, pool) or limits.configured(project).get(limits.POOL_PREFIX + pool) == 0
+    )
+
+
+def _check_visible(request: ApiRequest) -> None:
+    """Raise NotFound if a restricted client asks for a hidden pool. An administrator must be able to edit any."""
+    if not request.caller.is_admin and _is_hidden(request, request.node.store.view(), request.arguments["name"]):
+        raise NotFound("Storage pool not found")
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:

@@ -8,7 +8,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
-from lxdnode.api.permissions import Permission, limit_upload
+from lxdnode.api.permissions import Permission, limit_upload, max_backup_size
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -158,7 +158,7 @@ async def _import(request: ApiRequest) -> Response:
         return forward(request, member)
     backups, project = request.services.storage.backups, request.project_for(VOLUMES_FEATURE)
     upload = limit_upload(request, request.stream())
-    tarball = await importer.receive(request.services.containers.backups.directory, upload)
+    tarball = await importer.receive(request.services.containers.backups.directory, upload, max_backup_size(request))
     async with Rollback() as undo:
         undo.add("remove the upload", tarball.discard)
         name = request.headers.get("x-lxd-name", "")

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 
 _VERSION = 0x20080522
+SYS_RESOURCE = 1 << 24
+"""The capability that lets a process exceed the quotas of ext4."""
 _Sets = ctypes.c_uint32 * 6
 """Effective, permitted and inheritable sets: first their low 32 bits, then their high 32 bits."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -18,11 +20,11 @@ def drop_all_except(bits: int) -> None:
 
 
 @contextmanager
-def suspended() -> Iterator[None]:
-    """Clear the calling thread's effective capabilities for the duration of the `with` block."""
+def suspended(bits: int = -1) -> Iterator[None]:
+    """Clear the calling thread's effective capabilities in the mask `bits`, by default all, during the block."""
     before = _Sets()
     _call(_libc.capget, before)
-    _call(_libc.capset, _Sets(0, *before[1:3], 0, *before[4:]))
+    _call(_libc.capset, _Sets(before[0] & ~bits, *before[1:3], before[3] & ~(bits >> 32), *before[4:]))
     try:
         yield
     finally:

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.linux.walk import walk_bottom_up
 
@@ -30,6 +31,8 @@ _PINNED_FILES = {
     ),
 }
 """The v1 and v2 cgroup files that are kept open: those used from the event loop and those that set limits."""
+ATTACH_LEAF = ".lxc"
+"""The cgroup v2 leaf for commands and file transfers. A cgroup that delegates controllers cannot contain processes."""
 _PAGE = 4096
 """Read size in bytes, larger than any of these files."""
 _EMPTY_TIMEOUT, _EMPTY_POLL_INTERVAL = 5.0, 0.005
@@ -214,6 +217,32 @@ class ContainerCgroups:
                 if error.errno == errno.EBUSY and setting.controller == "memory":
                     reason = "current usage is higher. Set a higher limit or stop the container first"
                 raise DriverError(f"Failed to set {setting.file} to {setting.value}: {reason}") from None
+
+    @property
+    def freezes_charged(self) -> bool:
+        """Whether the processes of `charge_memory` are frozen with the container, as they are under cgroup v2."""
+        return self._layout.version("memory") == 2
+
+    def charge_memory(self, process: Process) -> None:
+        """Make the memory that a host process allocates from now on count towards the container's limit.
+
+        At the limit, that process is killed before any of the container's. The container can block this call.
+
+        Raises:
+            OSError: The process or the container has exited.
+        """
+        if (group := self._paths.get("memory")) is None:
+            return
+        if self.freezes_charged:
+            group /= ATTACH_LEAF
+            group.mkdir(mode=0o755, exist_ok=True)
+        members = os.open(group / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            process.check()  # Its PID may have been reused while this was blocked.
+            _write(Path(f"/proc/{process.pid}/oom_score_adj"), "1000")
+            os.write(members, str(process.pid).encode())
+        finally:
+            os.close(members)
 
     def freeze(self, frozen: bool) -> None:
         """Ask the kernel to freeze or thaw all processes in the container's cgroup."""

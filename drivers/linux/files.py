@@ -57,6 +57,8 @@ KERNEL_FILE_SYSTEMS = {
     0x1CD1,  # devpts
 }
 """statfs magic numbers of file systems that are kernel interfaces."""
+TMPFS = 0x01021994
+RAMFS = 0x858458F6
 _OVERLAY = 0x794C7630
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -204,7 +206,7 @@ class Root:
 
     def replace(self, path: str, text: bytes) -> None:
         """Atomically replace a path with a file that has the given contents."""
-        with self._parent(path) as (parent, name):
+        with self._parent(path) as (parent, name), capabilities.suspended(capabilities.SYS_RESOURCE):
             with suppress(FileNotFoundError):
                 os.unlink(TEMP_NAME, dir_fd=parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC

@@ -9,12 +9,10 @@ from types import TracebackType
 from typing import Self
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.cgroup import ContainerCgroups
+from lxdnode.drivers.linux.cgroup import ATTACH_LEAF, ContainerCgroups
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.lxc.forkserver.client import Channel, ForkServer
 
-_LEAF = ".lxc"
-"""The cgroup v2 leaf for attached commands. A cgroup that delegates controllers cannot contain processes."""
 _ATTEMPTS_WITH_INTERCEPTION = 10
 """Without AppArmor, liblxc races with itself: a command can send its seccomp listener before its PID has been sent on
 the same socket. On a busy host, that fails up to a fifth of the attempts, before the command is executed.
@@ -113,7 +111,7 @@ async def attach(
             name=name,
             init=init.pid,
             tasks=[f"{group}/tasks" for group in groups.v1_paths],
-            leaf=groups.v2_path and f"{groups.v2_path}/{_LEAF}",
+            leaf=groups.v2_path and f"{groups.v2_path}/{ATTACH_LEAF}",
             configuration=str(configuration),
             command=list(command),
             environment=dict(environment),

@@ -7,7 +7,7 @@ The server runs as the container's root user, in its root directory, with only t
 import importlib.util
 import os
 import socket
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
@@ -71,11 +71,14 @@ def _close_all(descriptors: Sequence[int]) -> None:
 
 
 @asynccontextmanager
-async def serve(descriptors: Sequence[int]) -> AsyncIterator[trio.SocketStream]:
+async def serve(
+    descriptors: Sequence[int], on_start: Callable[[int], Awaitable[None]] | None = None
+) -> AsyncIterator[trio.SocketStream]:
     """Run an SFTP server during the block, and yield the connection to it. It has exited when the block ends.
 
     Args:
         descriptors: The root directory, followed by the namespaces to enter. The caller closes them.
+        on_start: Called with the server's PID before it gets any request.
 
     Raises:
         DriverError: The server is not installed or did not start.
@@ -110,5 +113,7 @@ async def serve(descriptors: Sequence[int]) -> AsyncIterator[trio.SocketStream]:
                     proof = await stream.receive_some(1)
                 if proof != _CONFINED:
                     raise DriverError("The SFTP server could not enter the container")
+                if on_start:
+                    await on_start(process.pid)
                 yield stream
             process.kill()

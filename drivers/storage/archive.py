@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.config import format_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect
@@ -229,43 +230,50 @@ async def read(archive: Path, member: str) -> bytes | None:
         os.close(out)
 
 
-async def decompress(archive: Path, target: Path) -> Path:
+async def decompress(archive: Path, target: Path, max_size: int | None = None) -> Path:
     """Decompress a tarball into `target` and return that path, or return `archive` if it is not compressed.
 
     This avoids decompressing it again for each volume.
 
     Raises:
-        DriverError: The data is corrupt or would fill the disk.
+        DriverError: The data is corrupt, has more than `max_size` bytes, or would fill the disk.
     """
     option = detect(archive).tar
     if option not in _DECOMPRESSORS:
         return archive
-    await _convert(archive, target, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force")
+    await _convert(archive, target, max_size, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force")
     return target
 
 
-async def convert_squashfs(archive: Path) -> None:
+async def convert_squashfs(archive: Path, max_size: int | None = None) -> None:
     """Replace a backup in squashfs format with an uncompressed tarball. Other formats are left as they are.
 
     Raises:
-        DriverError: The data is corrupt or would fill the disk.
+        DriverError: The data is corrupt, has more than `max_size` bytes, or would fill the disk.
     """
     if not detect(archive).squashfs:
         return
     plain = archive.with_name(f"{archive.name}.tar")
     try:
-        await _convert(archive, plain, "sqfs2tar")
+        await _convert(archive, plain, max_size, "sqfs2tar")
         await trio.Path(plain).replace(archive)
     finally:
         large_files.unlink(plain)
 
 
-async def _convert(archive: Path, target: Path, *command: str) -> None:
+async def _convert(archive: Path, target: Path, max_size: int | None, *command: str) -> None:
     space = os.statvfs(target.parent)
-    max_size = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
+    available = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
     with open_private(target) as descriptor:
-        argv = ("prlimit", f"--fsize={max_size}", *command, "/archive")
-        await sandbox.run(*argv, reads={"/archive": archive}, stdout=descriptor)
+        argv = ("prlimit", f"--fsize={min(available, max_size or available)}", *command, "/archive")
+        try:
+            await sandbox.run(*argv, reads={"/archive": archive}, stdout=descriptor)
+        except DriverError:
+            if max_size and os.fstat(descriptor).st_size >= max_size:
+                raise DriverError(
+                    f"The backup unpacks to more than {format_size(max_size)}, which exceeds the project's disk limit"
+                ) from None
+            raise
 
 
 async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]:

@@ -392,6 +392,13 @@ class Driver(ABC):
     async def usage(self, volume: Volume) -> int | None:
         """Return the bytes that a volume uses, or None if that is too expensive to determine."""
 
+    @abstractmethod
+    async def exceeds(self, volume: Volume, size: int) -> bool:
+        """Return whether a volume or snapshot takes more space than a quota of `size` bytes would allow.
+
+        Unlike `usage`, this waits for the accounting of recent writes. It is False in a pool without quotas.
+        """
+
 
 class StreamingDriver(Driver):
     """A storage driver with native send streams, which transfer data shared between volumes only once."""

@@ -117,3 +117,6 @@ class BlockDriver(MountingDriver):
     async def usage(self, volume: Volume) -> int | None:
         path = self.path(volume)
         return await filesystems.usage(path) if path.is_mount() else None
+
+    async def exceeds(self, volume: Volume, size: int) -> bool:
+        return await self._size(volume) > await self._rounded(size)

@@ -10,7 +10,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
-from lxdnode.node.health import cluster_checks, failover_checks, host_checks, resource_checks
+from lxdnode.node.health import cluster_checks, failover_checks, host_checks, project_checks, resource_checks
 from lxdnode.node.health.findings import Context, Finding, Report, Skip
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.store.tables import View
@@ -46,6 +46,7 @@ CHECKS: dict[str, Check] = {
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,
+    "project-limits": _in_thread(project_checks.check_limits),
     "networks": resource_checks.check_networks,
     "lxcfs": _in_thread(host_checks.check_lxcfs),
     "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),

@@ -18,6 +18,7 @@ from lxdnode.node.history.edits import edits_of
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
+    HELD_ALLOCATIONS,
     IMAGES_FEATURE,
     PROFILES_FEATURE,
     VOLUMES_FEATURE,
@@ -342,7 +343,7 @@ def render(index: int, position: int, transaction: Transaction, before: Sequence
                 _display_value(write, write.value if isinstance(write, Put) else None),
             )
             for write, old in zip(transaction.writes, before, strict=True)
-            if write.table not in (COMMIT_MARKERS.name, ALLOCATION_LOCKS.name)
+            if write.table not in (COMMIT_MARKERS.name, ALLOCATION_LOCKS.name, HELD_ALLOCATIONS.name)
         ],
         [{"action": event.action, "source": event.source, "context": event.context} for event in transaction.events],
         _is_revertible(transaction, before),

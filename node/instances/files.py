@@ -3,22 +3,28 @@
 Path resolution inside that root is confined by the runtime driver.
 """
 
-from collections.abc import Awaitable, Callable
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 
 import trio
 
+from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.blocking_io import close, open_files
+from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import IdMap, decode
+from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
 from lxdnode.drivers.sftp import server as sftp
+from lxdnode.drivers.storage.tar_transfer import feed
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
@@ -48,6 +54,39 @@ def _disk_map(instance: Expanded) -> IdMap:
     return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
 
 
+def has_memory_limit(live: ContainerHandle | None) -> bool:
+    """Return whether a container is running with `limits.memory`."""
+    return live is not None and bool(live.applied.get("limits.memory"))
+
+
+async def _charge_memory(id: str, live: ContainerHandle, pid: int) -> None:
+    """Charge a child process's memory to a container. Files in a tmpfs are charged to whoever writes them."""
+    if live.is_frozen and live.running.groups.freezes_charged:
+        raise DriverError("the transfer must run within limits.memory, but the container is frozen. Resume it first")
+    if process := Process.open(pid):
+        await run_blocking(id, live.running.groups.charge_memory, process)
+
+
+async def write_to_memory(id: str, live: ContainerHandle, descriptor: int, chunks: AsyncIterator[bytes]) -> None:
+    """Write to an open file in a running container's tmpfs or ramfs, within the container's memory limit.
+
+    Raises:
+        DriverError: The data does not fit, or the container has stopped.
+        OSError: The container's cgroup cannot be entered.
+    """
+
+    async def write() -> int | None:
+        async with command.running(
+            "cat", name="Writing the file", stdin=subprocess.PIPE, stdout=descriptor, allowed=(0, -signal.SIGKILL)
+        ) as process:
+            await _charge_memory(id, live, process.pid)
+            await feed(process, chunks)
+        return process.returncode
+
+    if await run_until(write, live.running.init.wait) != 0:
+        raise DriverError("The file is kept in memory, and the container has reached its limits.memory or has stopped")
+
+
 async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.abc.Stream], Awaitable[None]]) -> None:
     """Start an SFTP server for a local container, and run `relay` on the connection to it.
 
@@ -64,6 +103,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
         if intents.readable(node, id).phase == "moving" or runner.lease.is_handing_over(id):
             raise NodeError("Container is busy running a move operation")
         instance = expand(node.store.view(), id)
+        charge = partial(_charge_memory, id, live) if live and has_memory_limit(live) else None
         try:
             if live:
                 open_container = partial(sftp.open_running, live.running.init)
@@ -72,7 +112,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
             descriptors = await open_files(id, open_container, lambda opened: opened)
             async with AsyncExitStack() as stack:
                 try:
-                    stream = await stack.enter_async_context(sftp.serve(descriptors))
+                    stream = await stack.enter_async_context(sftp.serve(descriptors, charge))
                 finally:
                     await close(id, *descriptors)
                 await run_until(partial(relay, stream), live.running.init.wait if live else trio.sleep_forever)

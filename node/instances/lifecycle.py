@@ -21,6 +21,7 @@ from lxdnode.node.instances import db, unsupported_keys
 from lxdnode.node.instances.driver import InstanceDriver
 from lxdnode.node.instances.failover.lease import NoLease
 from lxdnode.node.instances.failover.policy import pools_of
+from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.intents import check_no_pending_intent
 from lxdnode.node.instances.moves.inflight import Transfers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
@@ -70,6 +71,7 @@ class Lifecycle:
         self.runner = Runner(node, storage, networks, driver, self._on_exit)
         self.root_volumes = RootVolumes(node, storage, self.runner)
         self.renames = Renames(node, self.runner, self.root_volumes)
+        self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
         self._exited: dict[
             str, ContainerHandle
@@ -160,6 +162,7 @@ class Lifecycle:
                         restore, requestor=requestor, request=f"roll back update of container {name}"
                     )
                     raise
+        await self.held_allocations.release(id)
 
     async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
         """Raise NodeError if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
@@ -514,7 +517,9 @@ class Lifecycle:
         await self._networks.write_static_leases(new)
         before, after = root_size(old), root_size(new)
         if before != after:
-            await self.root_volumes.set_quota(new.container, after or "0")
+            async with Rollback() as undo:
+                undo.add("restore the previous size", self.root_volumes.apply_quota, old)
+                await self.root_volumes.resize(id)
 
     async def delete_records(self, id: str) -> None:
         """Delete a container's database records after its data has been removed."""

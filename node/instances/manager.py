@@ -52,7 +52,9 @@ class ContainerManager:
         self.launches = Launches(node)
         self.boot = Autostart(node, self.lifecycle)
         self._changes = ContainerReconciler(node, storage, self.lifecycle)
-        self.profile_changes = ProfileChanges(node, self.runner, self.lifecycle.root_volumes)
+        self.profile_changes = ProfileChanges(
+            node, self.runner, self.lifecycle.root_volumes, self.lifecycle.held_allocations
+        )
         self.snapshots = Snapshots(node, storage, self.lifecycle)
         self.backups = Backups(node, storage, self.runner)
         self.scheduler = Scheduler(node, self.snapshots, self.backups, self.runner.start_task)
@@ -125,7 +127,11 @@ class ContainerManager:
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers that apply container and profile changes to running containers."""
-        return [self._changes.reconciler(), self.profile_changes.reconciler()]
+        return [
+            self._changes.reconciler(),
+            self.profile_changes.reconciler(),
+            *self.lifecycle.held_allocations.reconcilers(),
+        ]
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed still has containers."""

@@ -13,6 +13,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
+from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, local_containers, profile_users
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
@@ -30,6 +31,8 @@ _NOT_APPLIED = "The following containers failed to update (profile change still 
 
 _SIZES = "profile-sizes"
 """Kind of the local state files that record the applied root disk size, by profile ID."""
+_MIXED = "mixed"
+"""Recorded instead of a size while that is applied to only some containers."""
 
 
 class _Size(msgspec.Struct):
@@ -42,7 +45,8 @@ class ProfileChanges:
     A new root disk size is applied to all containers, and other changes only to running containers.
     """
 
-    def __init__(self, node: Node, runner: Runner, data: RootVolumes) -> None:
+    def __init__(self, node: Node, runner: Runner, data: RootVolumes, held: HeldAllocations) -> None:
+        self._held_allocations = held
         self._node = node
         self._runner = runner
         self._root_volumes = data
@@ -132,6 +136,8 @@ class ProfileChanges:
         updates = self._start_updates(profile, record) if is_new else {}
         size = _root_size(record)
         is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
+        if is_resized:  # After a failure, some containers have the new size, even if the profile is changed back.
+            self._save_applied_size(profile, _MIXED)
         local = [(id, one) for id, one in local_containers(self._node.log).items() if profile in one.profiles]
         async for id, container in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
@@ -141,7 +147,8 @@ class ProfileChanges:
                 if is_new:
                     await self._apply_to(expand(view, id), self._applied.get(profile), updates.get(id))
                 if is_resized:
-                    await self._root_volumes.apply_quota(expand(view, id))
+                    await self._root_volumes.resize(id)
+                await self._held_allocations.release(id)
             except (DriverError, NodeError) as error:
                 failed.append(f" - {container.qualified_name}: {error}")
         if failed:

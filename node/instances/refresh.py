@@ -9,6 +9,7 @@ A rebuild (API extension `instances_rebuild`) replaces the files in the same way
 
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Protocol
 
@@ -37,6 +38,7 @@ from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.instances.source import ContainerSource, CopySource, ImageSource, SnapshotSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, trust_checkpoint, validate_volume
 from lxdnode.node.storage.instance_volumes import Storage
@@ -148,10 +150,19 @@ class Refreshes:
 
             async def unpack() -> None:
                 await self._reserve(id, intent.stage, _stage_record(container), requestor)
-                if image is not None and driver.name == Zfs.name:  # An unpacked image would count towards the quota.
+                # An unpacked image would count towards the quota.
+                if (
+                    image
+                    and driver.name == Zfs.name
+                    and self._storage.uses_image_volume(driver.pool, instance.project, image.fingerprint)
+                ):
                     await driver.copy_volume(await self._storage.image_volume(driver.pool, image.fingerprint), staged)
                     return
-                await driver.create_volume(Volume(staged.kind, staged.name, {"size": root_size(instance)}), image=image)
+                limit = self._storage.disk_limit(driver.pool, instance.project)
+                content = image and limit.bounded(image, staged, root_quota(instance))
+                await driver.create_volume(
+                    Volume(staged.kind, staged.name, {"size": root_size(instance)}), image=content
+                )
                 if image is None:
                     async with driver.mounted(staged) as path:
                         await trio.Path(path / "rootfs").mkdir(mode=0o755)
@@ -181,10 +192,17 @@ class Refreshes:
         await self._storage.snapshots.check_restore(
             container.pool, root_volume(container), _pending_name(intent.stage), lost, root_quota(instance)
         )
+        await self._containers.root_volumes.check_fits(instance, _pending_volume(container, intent.stage))
 
     async def _reserve(self, id: str, key: str, snapshot: Snapshot, requestor: str) -> None:
         pending = msgspec.structs.replace(snapshot, name=_pending_name(key), phase="pending")
-        await self._transact(id, requestor, lambda tx: snapshot_db.add(tx, id, pending, key))
+
+        def reserve(tx: Tx) -> None:
+            if snapshot.name:  # The stage has no name, and is not kept.
+                restrictions.check_action(tx, expand(tx, id).project, restrictions.SNAPSHOTS)
+            snapshot_db.add(tx, id, pending, key)
+
+        await self._transact(id, requestor, reserve)
 
     async def _receive(
         self,
@@ -210,7 +228,11 @@ class Refreshes:
             await transfer(snapshot.name)
             with interruptible():
                 await driver.copy_volume(stage.volume, _pending_volume(container, key))
-        await transfer("")
+        limit = self._storage.disk_limit(container.pool, container.project)
+        size = root_quota(expand(self._node.store.view(), id))
+        # On a `dir` pool, the files arrive within the container's own quota.
+        async with nullcontext() if driver.name == Dir.name else limit.filling(stage.volume, size):
+            await transfer("")
 
     async def _finish(self, id: str, requestor: str) -> None:
         """Finish or roll back a container's unfinished refresh, if it has one. The caller must hold its lock."""

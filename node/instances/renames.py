@@ -14,7 +14,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db, name_reservations
 from lxdnode.node.instances.intents import VOLUMES, check_name_unused
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Expanded
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Expanded, expand
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.local_state import log_recovery_errors
@@ -63,6 +63,10 @@ class Renames:
         )  # The client waits for the outcome.
         check_name_unused(self._node.local_state, id, pool, new)
         async with Rollback() as undo:
+            if project != instance.project:
+                db.rename(preview := Tx(self._node.log.state), id, name, project)
+                undo.add("restore the quota", self._root_volumes.apply_quota, instance)
+                await self._root_volumes.prepare_project_move(instance, expand(preview, id))
             undo.add(f"rename the volume back to {old}", self._root_volumes.recover_rename, id)
             await self._root_volumes.rename(id, pool, old, new)
             renamed = replace(

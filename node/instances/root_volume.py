@@ -19,7 +19,7 @@ from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import intents, name_reservations, source
+from lxdnode.node.instances import db, intents, name_reservations, source
 from lxdnode.node.instances.backups.paths import remove as remove_backups
 from lxdnode.node.instances.intents import VOLUMES, SnapshotIntent, VolumeIntent
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
@@ -29,6 +29,7 @@ from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.instances.source import ContainerSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_volumes import Storage
 
@@ -74,6 +75,7 @@ class RootVolumes:
         container = instance.container
         volume = Volume(Kind.CONTAINER, instance.qualified_name)
         driver = self._storage.driver(container.pool)
+        self._storage.disk_limit(container.pool, container.project).check_pool()
         if await driver.has_volume(volume):
             raise NodeError(
                 f"Cannot create container {instance.name}: an orphaned volume with that name exists. Move "
@@ -82,6 +84,9 @@ class RootVolumes:
         with interruptible():
             created_snapshots = await _source_snapshots(origin, container.pool)
         snapshots = tuple(snapshot.name for snapshot in created_snapshots)
+        if snapshots and not restrictions.allows(self._node.store.view(), container.project, restrictions.SNAPSHOTS):
+            # Fail before their data arrives, which counts towards no limit.
+            self._node.store.dry_run(lambda tx: db.mark_created(tx, instance.id, created_snapshots[:1], {}, {}))
         for snapshot in snapshots:
             await self._storage.snapshots.check_no_orphan(container.pool, instance.qualified_name, snapshot)
         self._node.local_state.put(
@@ -98,6 +103,7 @@ class RootVolumes:
                 await self._fill(instance, origin)
             if root_size(instance) or container.volume.get("size"):  # A new volume has no quota to clear.
                 await self.apply_quota(instance)
+                await self.check_fits(instance)
         return created_snapshots
 
     async def _fill(self, instance: Expanded, origin: ContainerSource) -> None:
@@ -164,6 +170,32 @@ class RootVolumes:
         finally:
             self.clear_intent(instance.id)
 
+    async def check_fits(self, instance: Expanded, files: Volume | None = None) -> None:
+        """Raise Forbidden if a container's project has a disk limit and its files exceed its root disk's size.
+
+        Args:
+            files: The volume or snapshot that is to become the container's volume, if not its current one.
+        """
+        limit = self._storage.disk_limit(instance.container.pool, instance.project)
+        await limit.check_fits(files or root_volume(instance.container), root_quota(instance), instance.name)
+
+    async def resize(self, id: str) -> None:
+        """Apply the current size of a container's root disk, unless `check_fits` refuses it."""
+        async with self._node.locks.hold_briefly(f"size:{id}"):  # Profile changes do not lock the container.
+            instance = expand(self._node.store.view(), id)
+            if self._storage.driver(instance.container.pool).name in QUOTA_DRIVERS:
+                await self.check_fits(instance)  # A quota below the usage would make the volume unwritable.
+            await self.apply_quota(instance)
+            await self.check_fits(instance)  # The container could write until now.
+
+    async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
+        """Apply the size that a container has in its new project, or raise Forbidden if that evades a disk limit."""
+        limit = self._storage.disk_limit(instance.container.pool, moved.project)
+        limit.check_pool()
+        await self.check_fits(moved, root_volume(instance.container))
+        if limit.key:
+            await self.set_quota(instance.container, root_size(moved))
+
     async def apply_quota(self, instance: Expanded) -> None:
         """Apply the `size` of a container's root disk device as the volume's quota."""
         await self.set_quota(instance.container, root_size(instance))
@@ -212,8 +244,11 @@ class RootVolumes:
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""
         container, size = instance.container, root_size(instance)
+        limit = self._storage.disk_limit(pool, container.project)
+        limit.check_pool()
         await self._storage.copy_container(pool, instance.qualified_name, container, list(snapshots), size)
         await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
+        await limit.check_fits(root_volume(container), parse_size(size), container.name)
 
     async def sync_to_disk(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
         """Flush a container's volumes to disk before the source is deleted, so a power loss cannot lose both copies."""

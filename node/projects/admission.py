@@ -8,14 +8,24 @@ restores, imports, copies and shared profiles have each bypassed it.
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
+from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, expand, overlay
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits, restrictions
-from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, Project, find_project, project_id
-from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.projects.records import (
+    ALLOCATION_LOCKS,
+    HELD_ALLOCATIONS,
+    LIMITS_SCHEMA_VERSION,
+    PROJECTS,
+    HeldAllocation,
+    Project,
+    find_project,
+    project_id,
+)
+from lxdnode.node.storage.records import POOLS, VOLUMES, custom_volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LIMIT_ERRORS = {
@@ -113,6 +123,8 @@ class _Admission:
 
     def _check_container(self, id: str) -> None:
         record = self._tx.get(CONTAINERS, id)
+        if record is None and self._before.get(HELD_ALLOCATIONS, id):
+            self._tx.delete(HELD_ALLOCATIONS, id)
         if record is None or (project := self._governed(record.project)) is None:
             return
         previous, new = self._before.get(CONTAINERS, id), expand(self._tx, id)
@@ -121,10 +133,11 @@ class _Admission:
         self._restrict_volume(
             project, f'container "{new.name}"', pool_id, old.container.volume if old else {}, record.volume
         )
-        if old and _settings(old) == _settings(new):
+        if old and _settings(old) == _settings(new) and old.container.pool == record.pool:
             return
+        restrictions.check_pool(project, f'container "{new.name}"', record.pool)
         self._restrict_container(project, f'container "{new.name}"', *_settings(new))
-        self._allocate(project, limits.of_container(old) if old else [], limits.of_container(new))
+        self._allocate_container(project, id, limits.of_container(old) if old else [], limits.of_container(new))
 
     def _check_snapshot(self, container: str, id: str) -> None:
         """Check a snapshot that enters a project. One that is already there is checked when it is restored."""
@@ -137,7 +150,8 @@ class _Admission:
         profiles = [profile for profile_id in snapshot.profiles if (profile := self._tx.get(PROFILES, profile_id))]
         config, devices = overlay(profiles, _without_volatile(snapshot.config), snapshot.devices)
         self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', config, devices)
-        restrictions.check_action(self._tx, project.name, restrictions.SNAPSHOTS)
+        if snapshot.phase != "pending":  # It may be the stage of a refresh. Others are checked when they are reserved.
+            restrictions.check_action(self._tx, project.name, restrictions.SNAPSHOTS)
 
     def _check_volume(self, pool_id: str, id: str) -> None:
         old, new = self._before.get(VOLUMES, id, pool_id), self._tx.get(VOLUMES, id, pool_id)
@@ -145,7 +159,10 @@ class _Admission:
             self._restrict_volume(
                 project, f'custom volume "{new.name}"', pool_id, old.config if old else {}, new.config
             )
-            self._allocate(project, [limits.of_volume(old)] if old else [], [limits.of_volume(new)])
+            pool = record.name if (record := self._tx.get(POOLS, pool_id)) else ""
+            if old is None:
+                restrictions.check_pool(project, f'custom volume "{new.name}"', pool)
+            self._allocate(project, limits.of_volume(pool, old) if old else [], limits.of_volume(pool, new))
 
     def _check_image(self, group: str, fingerprint: str) -> None:
         old, new = self._before.get(IMAGES, fingerprint, group), self._tx.get(IMAGES, fingerprint, group)
@@ -181,6 +198,9 @@ class _Admission:
             self._restrict_profile(project, profile)
         for id, container in view.in_project(CONTAINERS, project.name):
             self._restrict_container(project, f'container "{container.name}"', *_settings(expand(view, id)))
+            restrictions.check_pool(project, f'container "{container.name}"', container.pool)
+        for pool, volume in custom_volumes(view, project.name):
+            restrictions.check_pool(project, f'custom volume "{volume.name}"', pool.name)
         for allocation in limits.of_project(view, project.name):
             if allocation.limit in maximums:
                 totals[allocation.limit] += allocation.require_amount(project)
@@ -194,6 +214,8 @@ class _Admission:
         if restrictions.is_restricted(project):
             restrictions.check_config(project, subject := f'profile "{profile.name}"', profile.config)
             restrictions.check_devices(self._tx, project, subject, profile.devices)
+            for root in filter(is_root, profile.devices.values()):
+                restrictions.check_pool(project, subject, root.get("pool", ""))
 
     def _restrict_container(self, project: Project, subject: str, config: Config, devices: Devices) -> None:
         if restrictions.is_restricted(project):
@@ -208,6 +230,25 @@ class _Admission:
             restrictions.check_mount_options(project, subject, new[key])
 
     # Limits
+
+    def _allocate_container(
+        self, project: Project, id: str, old: list[limits.Allocation], new: list[limits.Allocation]
+    ) -> None:
+        """Allocate for a container, and hold what it gives up until `instances/held_allocations.py` releases that."""
+        if old == new:
+            return
+        held = (self._tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts
+        old = limits.with_held(old, held)
+        wanted = {one.limit: one.amount or 0 for one in new}
+        before = held | {limits.general_limit(one.limit): one.amount or 0 for one in old if one.limit in project.config}
+        amounts = {limit: amount for limit, amount in before.items() if amount > wanted[limit] > 0}
+        if self._tx.level < LIMITS_SCHEMA_VERSION:
+            amounts = {}
+        elif amounts:
+            self._tx.put(HELD_ALLOCATIONS, id, HeldAllocation(amounts=amounts))
+        elif held:
+            self._tx.delete(HELD_ALLOCATIONS, id)
+        self._allocate(project, old, limits.with_held(new, amounts))
 
     def _allocate(self, project: Project, old: Iterable[limits.Allocation], new: Iterable[limits.Allocation]) -> None:
         """Add the difference between an object's old and new allocations to the project's requests."""

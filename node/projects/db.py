@@ -2,7 +2,7 @@
 
 import re
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from urllib.parse import quote
 
 import msgspec
@@ -14,11 +14,12 @@ from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import restrictions
+from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     KIND,
+    LIMITS_SCHEMA_VERSION,
     NETWORKS_FEATURE,
     PROFILES_FEATURE,
     PROJECTS,
@@ -30,7 +31,7 @@ from lxdnode.node.projects.records import (
     project_id,
     with_project,
 )
-from lxdnode.node.storage.records import custom_volume_url, custom_volumes
+from lxdnode.node.storage.records import POOLS, custom_volume_url, custom_volumes
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
@@ -62,6 +63,7 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
     )
     _check_config(project)
     _check_cluster_groups(tx, project)
+    _check_pool_keys(tx, project.config)
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
     id = str(uuid.uuid4())
     _register_name(tx, name, id)
@@ -85,6 +87,7 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
     if new == old:
         return
     _check_cluster_groups(tx, new)
+    _check_pool_keys(tx, new.config.keys() - old.config.keys())
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
     if changed := [key for key in (*FEATURES, NETWORKS_FEATURE) if old.has(key) != new.has(key)]:
         if name == DEFAULT_PROJECT:
@@ -164,6 +167,16 @@ def _check_cluster_groups(tx: Tx, project: Project) -> None:
         require_schema_version(tx, 4, "Cluster groups")
         if name != DEFAULT_GROUP and tx.get(CLUSTER_GROUPS, name) is None:
             raise Invalid(f'Invalid {restrictions.CLUSTER_GROUPS}: cluster group "{name}" does not exist')
+
+
+def _check_pool_keys(tx: Tx, added: Iterable[str]) -> None:
+    """Check the keys for single pools among those that a project gains. An older key may name a deleted pool."""
+    for key in sorted(added):
+        if key.startswith((limits.POOL_PREFIX, restrictions.POOL_ACCESS)):
+            require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Project limits and restrictions for storage pools")
+        pool = key.removeprefix(limits.POOL_PREFIX)
+        if pool != key and tx.find(POOLS.kind, pool) is None:
+            raise Invalid(f'Invalid project configuration key "{key}": storage pool "{pool}" does not exist')
 
 
 def _id(view: View, name: str) -> str:

@@ -3,8 +3,9 @@
 Limits apply to configured values, not to consumption. Objects count while they are being created or deleted.
 """
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 
 from lxdnode.drivers.config import format_size, parse_integer, parse_size
 from lxdnode.drivers.devices.disk import is_root
@@ -12,11 +13,12 @@ from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import CONTAINERS, Config, Expanded, expand
 from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.projects.records import Project
+from lxdnode.node.projects.records import HELD_ALLOCATIONS, Project, find_project
 from lxdnode.node.storage.records import Volume, custom_volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 DISK = "limits.disk"
+POOL_PREFIX = "limits.disk.pool."
 _SUMS = ("limits.cpu", DISK, "limits.memory", "limits.processes")
 LIMITS = ("limits.containers", "limits.instances", "limits.networks", "limits.virtual-machines", *_SUMS)
 _SIZES = (DISK, "limits.memory")
@@ -54,22 +56,38 @@ class Allocation:
         if (amount := self.amount) is not None:
             return amount
         problem = f'has {self.key} "{self.value}"' if self.value else f"has no {self.key}"
-        remedy = self.remedy or f"set it to a fixed {'size' if self.limit in _SIZES else 'number'} above zero"
+        remedy = self.remedy or f"set it to a fixed {'size' if self.limit.startswith(_SIZES) else 'number'} above zero"
         raise Forbidden(f'Project "{project.name}" has "{self.limit}", but {self.owner} {problem}: {remedy}')
 
 
 def _parser(limit: str) -> Callable[[str], int]:
-    return parse_size if limit in _SIZES else parse_integer
+    return parse_size if limit.startswith(_SIZES) else parse_integer
 
 
 def configured(project: Project) -> dict[str, int]:
     """Return the limits that a project sets, with sizes in bytes."""
-    return {limit: _parser(limit)(project.config[limit]) for limit in LIMITS if limit in project.config}
+    return {limit: _parser(limit)(project.config[limit]) for limit in _limits_of(project) if limit in project.config}
+
+
+def _limits_of(project: Project | None) -> list[str]:
+    """Return the general limits, and those that a project sets for single pools."""
+    return [*LIMITS, *sorted(key for key in (project.config if project else ()) if key.startswith(POOL_PREFIX))]
+
+
+def disk_limit_key(view: View, project: str, pool: str) -> str:
+    """Return the key that limits a project's disk space in a pool, or "" if there is none."""
+    record = find_project(view, project)
+    return next((key for key in (POOL_PREFIX + pool, DISK) if record and key in record.config), "")
+
+
+def general_limit(limit: str) -> str:
+    """Return `limits.disk` for the limit of one pool, and any other limit unchanged."""
+    return DISK if limit.startswith(POOL_PREFIX) else limit
 
 
 def format_amount(limit: str, amount: int) -> str:
     """Format an amount of a limit for an error message."""
-    return f"{format_size(amount)} ({amount} bytes)" if limit in _SIZES and amount >= 1000 else str(amount)
+    return f"{format_size(amount)} ({amount} bytes)" if limit.startswith(_SIZES) and amount >= 1000 else str(amount)
 
 
 def of_container(instance: Expanded) -> list[Allocation]:
@@ -79,9 +97,23 @@ def of_container(instance: Expanded) -> list[Allocation]:
     return [
         Allocation(owner, "limits.containers"),
         Allocation(owner, "limits.instances"),
-        Allocation(owner, DISK, 'root disk "size"', root.get("size", "")),
+        *_of_disk(owner, instance.container.pool, 'root disk "size"', root.get("size", "")),
         *(_of_key(owner, limit, instance.config) for limit in _SUMS if limit != DISK),
     ]
+
+
+def with_held(allocations: list[Allocation], held: Mapping[str, int]) -> list[Allocation]:
+    """Raise a container's allocations to the amounts of its `HeldAllocation`."""
+    return [
+        replace(one, value=str(amount))
+        if one.amount and (amount := held.get(general_limit(one.limit), 0)) > one.amount
+        else one
+        for one in allocations
+    ]
+
+
+def _of_disk(owner: str, pool: str, key: str, size: str) -> list[Allocation]:
+    return [Allocation(owner, limit, key, size) for limit in (DISK, POOL_PREFIX + pool)]
 
 
 def _of_key(owner: str, limit: str, config: Config) -> Allocation:
@@ -91,9 +123,9 @@ def _of_key(owner: str, limit: str, config: Config) -> Allocation:
     return Allocation(owner, limit, f'"{limit}"', config.get(limit, ""))
 
 
-def of_volume(volume: Volume) -> Allocation:
-    """Return what a custom volume allocates."""
-    return Allocation(f'custom volume "{volume.name}"', DISK, '"size"', volume.config.get("size", ""))
+def of_volume(pool: str, volume: Volume) -> list[Allocation]:
+    """Return what a custom volume in the named pool allocates."""
+    return _of_disk(f'custom volume "{volume.name}"', pool, '"size"', volume.config.get("size", ""))
 
 
 def of_network(name: str) -> Allocation:
@@ -109,24 +141,26 @@ def of_project(view: View, project: str) -> Iterator[Allocation]:
 
 
 def _of_other_objects(view: View, project: str) -> Iterator[Allocation]:
-    yield from (of_volume(volume) for _pool, volume in custom_volumes(view, project))
+    for pool, volume in custom_volumes(view, project):
+        yield from of_volume(pool.name, volume)
     if project == DEFAULT_PROJECT:
         yield from (of_network(network.name) for _id, network in view.all(NETWORKS))
 
 
 def usage(view: View, project: str) -> dict[str, int]:
     """Return the allocated amount of every limit. Objects without a fixed amount are left out."""
-    totals = dict.fromkeys(LIMITS, 0)
+    totals = Counter[str]()
+    held = {id: record.amounts for id, record in view.all(HELD_ALLOCATIONS)}
     alike: dict[object, list[str]] = {}
     for id, container in view.in_project(CONTAINERS, project):
         own = tuple(container.config.get(key) for key in (*_SUMS, _ENFORCE))
-        alike.setdefault((own, repr(container.devices), *container.profiles), []).append(id)
+        alike.setdefault((own, repr(container.devices), id in held and id, *container.profiles), []).append(id)
     for ids in alike.values():  # Each creation in a project with limits comes here, and expanding is the costly part.
-        for allocation in of_container(expand(view, ids[0])):
+        for allocation in with_held(of_container(expand(view, ids[0])), held.get(ids[0], {})):
             totals[allocation.limit] += len(ids) * (allocation.amount or 0)
     for allocation in _of_other_objects(view, project):
         totals[allocation.limit] += allocation.amount or 0
-    return totals
+    return {limit: totals[limit] for limit in _limits_of(find_project(view, project))}
 
 
 def image_usage(view: View, project: str) -> int:

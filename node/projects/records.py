@@ -23,10 +23,23 @@ class Project(Record, frozen=True):
         return is_true(self.config.get(feature))
 
 
+class HeldAllocation(Record, frozen=True):
+    """What a container may still use because lower limits are saved but not known to be in effect, by container ID.
+
+    Attributes:
+        amounts: The previous amount by project key, such as bytes for `limits.memory`.
+    """
+
+    amounts: dict[str, int] = {}
+
+
 KIND = "project"
 PROJECTS = Table("projects", Project, KIND)
 ALLOCATION_LOCKS = Table("allocation-locks", Marker)
 """One record per project ID. Transactions that allocate from a limit write it, so that concurrent ones conflict."""
+HELD_ALLOCATIONS = Table("held-allocations", HeldAllocation)
+LIMITS_SCHEMA_VERSION = 5
+"""The schema version that introduced held allocations and the keys for single pools, which older members ignore."""
 SCHEMA_VERSION = 2
 """The schema version that introduced projects. An older member would take two containers of one name for the same."""
 

@@ -26,6 +26,7 @@ _NIC, _NETWORKS = "restricted.devices.nic", "restricted.networks.access"
 _DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
 MOUNT_OPTIONS = "block.mount_options"
 _ISOLATED = "security.idmap.isolated"
+POOL_ACCESS = "restricted.storage-pools.access"
 CLUSTER_GROUPS = "restricted.cluster.groups"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
 _MIN_REPLICATION_INTERVAL = 60
@@ -278,6 +279,21 @@ def allows_network(view: View, project: Project, name: str) -> bool:
     return is_usable and (not listed or name in listed)
 
 
+def allows_pool(project: Project, name: str) -> bool:
+    """Return whether a project's restrictions let it see and use a storage pool."""
+    listed = split_list(_setting(project, POOL_ACCESS))
+    return not (is_restricted(project) and listed) or name in listed
+
+
+def check_pool(project: Project, subject: str, pool: str) -> None:
+    """Raise Forbidden if `subject`, such as `container "web"`, may not be stored in a pool."""
+    if not allows_pool(project, pool):
+        raise Forbidden(
+            f'Storage pool "{pool}" is not allowed for {subject} of project "{project.name}" '
+            f"{_cite(project, POOL_ACCESS)}"
+        )
+
+
 def allowed_disk_path(project: Project, source: str) -> Path | None:
     """Return the directory of `restricted.devices.disk.paths` that contains a disk's source, or None.
 
@@ -315,6 +331,8 @@ def _check_disk(view: View, project: Project, disk: Device) -> None:
     if mode == "block":
         raise _Violation("Disk devices are forbidden", _DISK)
     if disk.get("pool"):
+        if not allows_pool(project, disk["pool"]):
+            raise _Violation("Storage pool not allowed in project", POOL_ACCESS)
         return
     if mode == "managed":
         raise _Violation("Attaching disks not backed by a pool is forbidden", _DISK)

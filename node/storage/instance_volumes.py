@@ -7,6 +7,7 @@ from pathlib import Path
 
 import structlog
 
+from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.unpack import unpack
 from lxdnode.drivers.rollback import Rollback
@@ -15,12 +16,13 @@ from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, ro
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES
+from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import Container
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.migration.session import Sink
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.projects import limits
+from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -266,15 +268,32 @@ class Storage(Pools):
             image: Full fingerprint of the image to create the volume from, or None for an empty volume.
         """
         driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
+        project = split_qualified(name)[0]
         async with Rollback() as undo:
-            if image is not None and driver.capabilities.optimized_images:
+            if image is not None and self.uses_image_volume(pool, project, image):
                 path = await driver.copy_volume(await self._image_volumes.ensure(pool, image), volume)
             else:
                 content = await self._image_volumes.content(image) if image is not None else None
+                content = content and self.disk_limit(pool, project).bounded(content, volume, parse_size(size))
                 path = await driver.create_volume(volume, image=content)
             undo.add(f"delete {volume}", driver.delete_volume, volume)
             self.link(name, path)
         return path
+
+    def uses_image_volume(self, pool: str, project: str, fingerprint: str) -> bool:
+        """Return whether a project's containers are cloned from an image's volume, instead of unpacking the image.
+
+        That volume has no size and counts towards no limit. A project with a disk limit can therefore use it only for
+        an image that was added to a project without one. Any client can cause an image to be cached.
+        """
+        view = self._node.store.view()
+        owners = [
+            owner
+            for owner in image_db.projects_with(view, fingerprint)
+            if (image := view.get(IMAGES, fingerprint, image_group(owner))) and not image.cached
+        ]
+        is_limited = all(limits.disk_limit_key(view, one, pool) for one in (project, *owners))
+        return self.driver(pool).capabilities.optimized_images and not is_limited
 
     async def image_volume(self, pool: str, fingerprint: str) -> Volume:
         """Return an image's volume in a pool with optimized images, creating it if necessary."""
@@ -299,6 +318,10 @@ class Storage(Pools):
             freeze: Freezes the source container if it is running.
         """
         sources, targets = container_volumes(source.qualified_name, snapshots), container_volumes(name, snapshots, size)
+        project, own_name = split_qualified(name)
+        await self.disk_limit(pool, project).check_source(
+            self.driver(source.pool), sources[-1], parse_size(size), own_name
+        )
         await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), freezer=freeze)
         self.link_all(pool, name)
 
@@ -310,7 +333,8 @@ class Storage(Pools):
         async with Rollback() as undo:
             path = await driver.create_volume(volume)
             undo.add(f"delete {volume}", driver.delete_volume, volume)
-            async with driver.mounted(volume):
+            limit = self.disk_limit(pool, split_qualified(name)[0])
+            async with driver.mounted(volume), limit.filling(volume, parse_size(size)):
                 await populate_volume(path, fill, validate_checkpoint)
             self.link(name, path)
 

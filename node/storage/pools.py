@@ -21,10 +21,11 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.dir.driver import NO_PROJECT_QUOTAS
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
-from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files
+from lxdnode.node.storage.disk_limits import DiskLimit
 from lxdnode.node.storage.records import NOUN, POOLS, RECOVER, Pool, Volume, to_driver_volume
 from lxdnode.node.store.tables import View
 
@@ -121,6 +122,10 @@ class Pools(ResourceReconciler[Pool]):
             raise NodeError(f'storage pool "{name}" is not mounted on this member: {part.reason or "see its log"}')
         return driver
 
+    def disk_limit(self, pool: str, project: str) -> DiskLimit:
+        """Return the enforcement of a project's disk limit in a mounted pool."""
+        return DiskLimit(self._node.store.view(), project, self.driver(pool))
+
     def mounted_drivers(self) -> list[Driver]:
         """Return the drivers of the pools that are created and mounted on this member."""
         local_pools = (pool for _id, pool in self._node.store.view().all(POOLS))
@@ -176,11 +181,10 @@ async def apply_size(driver: Driver, volume: Volume) -> None:
 
     Raises:
         DriverError: The size could not be applied.
-        Invalid: The pool cannot limit the size.
     """
     if volume.is_block:
         await block_volume_files.grow(driver.path(to_driver_volume(volume)), block_volume_files.size_of(volume.config))
     elif driver.capabilities.quotas:
         await driver.set_quota(to_driver_volume(volume), parse_size(volume.config.get("size", "")))
     elif parse_size(volume.config.get("size", "")):
-        raise Invalid(f"the key size cannot be used with {driver.name} storage volumes here: {NO_PROJECT_QUOTAS}")
+        logger.warning("volume size has no effect", pool=driver.pool, volume=volume.name, cause=NO_PROJECT_QUOTAS)

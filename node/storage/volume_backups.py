@@ -25,6 +25,7 @@ from lxdnode.node.operations.cancellation import interruptible, point_of_no_retu
 from lxdnode.node.reconcile.deadlines import scan_when_due
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volume_backup_format, volume_backups_db, volumes_db
+from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 from lxdnode.node.storage.optimized_transfer import BACKEND, OptimizedTransfer
 from lxdnode.node.storage.records import (
     POOLS,
@@ -39,7 +40,7 @@ from lxdnode.node.storage.records import (
 )
 from lxdnode.node.storage.volume_backup_format import VolumeIndex
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent, VolumeCopies
-from lxdnode.node.storage.volume_migrations import TRANSFER_QUOTA_FACTOR, drop_unsupported_keys, validated_snapshots
+from lxdnode.node.storage.volume_migrations import drop_unsupported_keys, validated_snapshots
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.raft.node import RaftNode
 
@@ -184,6 +185,7 @@ class VolumeBackups:
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
         saved = [snapshot.to_snapshot() for snapshot in index.config.volume_snapshots]
         snapshots = validated_snapshots(saved, driver, has_quotas=self._copies.has_quotas(target.pool))
+        is_limited = self._copies.needs_transfer_quota(target)
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
             parts = {archive.volume_member(name): part for name, part in {**snapshots, "": volume}.items()}
@@ -198,15 +200,19 @@ class VolumeBackups:
                             )
                         return
                     for member, part in parts.items():
-                        await _unpack(driver, part, plain, member, is_block=target.volume.is_block)
+                        await _unpack(
+                            driver, part, plain, member, is_block=target.volume.is_block, is_limited=is_limited
+                        )
 
         await self._copies.create(target, VolumeContent(snapshots, fill))
 
 
-async def _unpack(driver: Driver, volume: HostVolume, plain: Path, member: str, *, is_block: bool) -> None:
-    """Create a volume from a directory or disk image in an uncompressed tarball."""
+async def _unpack(
+    driver: Driver, volume: HostVolume, plain: Path, member: str, *, is_block: bool, is_limited: bool
+) -> None:
+    """Create a volume from a directory or disk image in an uncompressed tarball, under a quota if `is_limited`."""
     await driver.create_volume(volume)
-    if driver.capabilities.subvolumes and not is_block:  # btrfs would later accept a quota below the usage.
+    if is_limited:
         await driver.set_quota(volume, TRANSFER_QUOTA_FACTOR * parse_size(volume.config.get("size", "")))
     async with driver.mounted(volume) as path:
         if is_block:

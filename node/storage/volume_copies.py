@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from lxdnode.drivers.config import without_empty
+from lxdnode.drivers.config import parse_size, without_empty
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
@@ -126,6 +126,12 @@ class VolumeCopies:
         """Return whether a pool on this member can enforce the size of a copy."""
         return self._pools.driver(pool).capabilities.quotas
 
+    def needs_transfer_quota(self, target: CopyTarget) -> bool:
+        """Return whether a volume must get a quota before it receives files from a backup or another server."""
+        is_limited = self._pools.disk_limit(target.pool, target.volume.project).needs_transfer_quota
+        # btrfs would later accept a quota below the usage.
+        return not target.volume.is_block and (is_limited or self._pools.driver(target.pool).capabilities.subvolumes)
+
     def volume_to_refresh(self, target: CopyTarget) -> str | None:
         """Return the ID of the existing volume to refresh, or None if a new volume is to be created."""
         disk = {"pool": target.pool, "source": target.volume.name}
@@ -144,7 +150,7 @@ class VolumeCopies:
             for id in sorted(filter(None, (source.id, old))):  # Lock in a fixed order, or two refreshes could deadlock.
                 with interruptible():
                     await stack.enter_async_context(self._snapshots.locked(id, "copy"))
-            target, content = self._configured(target, source), self._content(source)
+            target, content = self._configured(target, source), self._content(source, target)
             await (self.refresh(old, target, content) if old else self.create(target, content))
 
     async def move(self, id: str, pool: str, project: str, name: str, requestor: str) -> None:
@@ -162,7 +168,7 @@ class VolumeCopies:
                 volumes_db.switch_to_copy(tx, tx.get_by_name(POOLS, origin.pool), id, pool, new)
 
             target = self._configured(CopyTarget(pool, new, requestor), CopySource(id))
-            await self.create(target, self._content(CopySource(id)), hand_over)
+            await self.create(target, self._content(CopySource(id), target), hand_over)
         await self._volumes.reconcile(id)
 
     def _configured(self, target: CopyTarget, source: CopySource) -> CopyTarget:
@@ -173,7 +179,8 @@ class VolumeCopies:
         view = self._node.store.view()
         origin = msgspec.structs.replace(volumes_db.locate(view, source.id)[1], config=source.volume(view).config)
         config, driver = origin.config, origin.keys_of(self._pools.driver(target.pool).name)
-        known = keys.known_volume_keys(driver, config, has_quotas=self.has_quotas(target.pool))
+        keeps_size = self.has_quotas(target.pool) or not self.has_quotas(volumes_db.locate(view, source.id)[0])
+        known = keys.known_volume_keys(driver, config, has_quotas=keeps_size)
         requested = target.volume.config
         wanted = {key: value for key, value in requested.items() if key in known or config.get(key) != value}
         full_config = without_empty(snapshots_db.with_idmap_keys(known | wanted, config))
@@ -188,11 +195,15 @@ class VolumeCopies:
         )
         return replace(target, volume=volume)
 
-    def _content(self, source: CopySource) -> VolumeContent:
+    def _content(self, source: CopySource, target: CopyTarget) -> VolumeContent:
         view = self._node.store.view()
         origin, source_volume = self._pools.driver(volumes_db.locate(view, source.id)[0]), source.snapshots(view)
+        is_block = volumes_db.locate(view, source.id)[1].is_block
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
+            size = 0 if is_block else parse_size(volume.config.get("size", ""))
+            limit = self._pools.disk_limit(target.pool, target.volume.project)
+            await limit.check_source(origin, source.volume(view), size, target.volume.name)
             older = [to_driver_snapshot(id) for id, snapshot in source_volume.items() if snapshot.name in snapshots]
             with interruptible():
                 await driver.copy_volumes([*older, source.volume(view)], [*snapshots.values(), volume], origin=origin)

@@ -34,6 +34,7 @@ from lxdnode.node.migration.session import (
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db
+from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeContent, VolumeCopies
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
@@ -41,9 +42,6 @@ from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 logger = structlog.get_logger(__name__)
 _MIN_SNAPSHOT_SPACING = 1e-4
 """Seconds added between snapshots that arrive with equal or missing creation times, to preserve their order."""
-TRANSFER_QUOTA_FACTOR = 2
-"""Quota of a btrfs volume during a transfer, as a multiple of its size. rsync writes each new file next to the old one.
-"""
 
 
 class VolumeMigrations:
@@ -98,15 +96,16 @@ class VolumeMigrations:
                 "without its snapshots, to a new name"
             )
         sizes = {snapshot.name: snapshot.config.get("size", "") for snapshot in snapshots}
+        receive = partial(_fill, sink, target.volume, self._copies.needs_transfer_quota(target))
         if old is None:
-            fill = partial(_fill, sink, target.volume, None, sizes)
+            fill = partial(receive, None, sizes)
             await self._copies.create(target, VolumeContent(snapshots, fill))
             return
         async with self._snapshots.locked(old, "refresh") as (_driver, volume):
             # Otherwise the files of a larger source would arrive with its snapshots and remain in a volume that is too
             # small.
             fits = 0 < parse_size(target.volume.config.get("size", "")) <= parse_size(volume.config.get("size", ""))
-            fill = partial(_fill, sink, target.volume, to_driver_volume(volume), sizes if fits else {})
+            fill = partial(receive, to_driver_volume(volume), sizes if fits else {})
             has_dates = all(snapshot.created_at for snapshot in header.snapshots)  # LXD 5.0 sends no creation times.
             await self._copies.refresh(old, target, VolumeContent(snapshots, fill, has_dates))
 
@@ -114,6 +113,7 @@ class VolumeMigrations:
 async def _fill(
     sink: Sink,
     requested: Volume,
+    is_limited: bool,
     old: HostVolume | None,
     sizes: Mapping[str, str],
     driver: Driver,
@@ -124,11 +124,11 @@ async def _fill(
 
     Args:
         requested: The volume as specified in the request.
+        is_limited: Set a quota during the transfer.
         old: The volume being refreshed, whose files do not need to be transferred again.
         sizes: Sizes, by name, of the snapshots that may exceed the volume's current size.
     """
     size = volume.config.get("size", "")
-    is_limited = driver.capabilities.subvolumes and not requested.is_block
 
     async def take(label: str, most: str) -> None:
         if is_limited and size and sizes:

@@ -183,6 +183,7 @@ class VolumeSnapshots:
         disk = await block_volume_files.current_size(driver.path(files)) if volume.is_block else 0
         size = 0 if volume.is_block else parse_size(volume.config.get("size", ""))
         await driver.check_restore(files, to_driver_volume(volume), size, list(map(to_driver_snapshot, restore.lost)))
+        await self._pools.disk_limit(driver.pool, volume.project).check_fits(files, size, volume.name)
         self._node.store.check_quorum()
         check_idle(id)
         try:

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
+from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
@@ -113,6 +114,8 @@ class Volumes:
             volumes_db.mark_created(tx, pool_id, id)
             on_confirm(tx, id)
 
+        if fresh.kind == "custom" and not fresh.is_block:
+            self._pools.disk_limit(pool, fresh.project).check_pool()
         await self._check_no_orphan(driver, fresh)
         pool_id, id = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
         async with self._node.locks.hold(id, "create"), Rollback() as undo:
@@ -126,9 +129,16 @@ class Volumes:
             )
             await create_data(driver, id)
             undo.add(f"delete volume {volume.name}", driver.delete_volume, to_driver_volume(fresh))
-            await apply_size(driver, fresh)  # A copy inherits the quota of its source.
+            await self._resize(driver, fresh)  # A copy inherits the quota of its source.
             await self._transact(requestor, request, confirm, undo)
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the volume.
+
+    async def _resize(self, driver: Driver, volume: Volume) -> None:
+        """Apply a volume's size, and raise Forbidden if its project has a disk limit and its files do not fit."""
+        await apply_size(driver, volume)
+        if not volume.is_block:
+            limit = self._pools.disk_limit(driver.pool, volume.project)
+            await limit.check_fits(to_driver_volume(volume), parse_size(volume.config.get("size", "")), volume.name)
 
     async def _check_no_orphan(self, driver: Driver, fresh: Volume) -> None:
         """Raise NodeError if an orphaned volume exists at the path of a new custom volume.
@@ -164,7 +174,7 @@ class Volumes:
             undo.add("delete the intent record", self._node.local_state.delete, _CHANGES, id)
             if changed.config.get("size", "") != volume.config.get("size", ""):
                 undo.add(f"restore the previous size of volume {volume.name}", apply_size, driver, volume)
-                await apply_size(driver, changed)
+                await self._resize(driver, changed)
             undo.add(
                 f"restore the previous configuration of volume {volume.name}",
                 driver.configure_volume,

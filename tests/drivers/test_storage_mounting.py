@@ -78,6 +78,9 @@ class Files(MountingDriver):
     async def set_quota(self, volume: Volume, size: int) -> None:
         raise NotImplementedError
 
+    async def exceeds(self, volume: Volume, size: int) -> bool:
+        return False
+
     async def usage(self, volume: Volume) -> int | None:
         raise NotImplementedError
 

@@ -1,5 +1,6 @@
 """Helpers for tests of projects."""
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -54,3 +55,9 @@ def write_note(member: Daemon, project: str, name: str, text: str, path: str = "
 def read_note(member: Daemon, project: str, name: str, path: str = "/note") -> str:
     """Return the content of a file in a container."""
     return member.request("GET", f"/1.0/instances/{name}/files?path={path}&project={project}")[2].decode()
+
+
+def findings(member: Daemon) -> list[str]:
+    """Return the types of what the doctor's check of project limits finds on a member."""
+    report = json.loads(member.command("doctor", "--format", "json", check=False).stdout)
+    return [finding["type"] for finding in report["findings"] if finding["check"] == "project-limits"]

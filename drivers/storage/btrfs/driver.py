@@ -29,7 +29,7 @@ from lxdnode.drivers.storage.base import (
     restrict_to_root,
 )
 from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
-from lxdnode.drivers.storage.dir.driver import Dir
+from lxdnode.drivers.storage.dir.driver import FULL_VOLUME_RATIO, Dir
 
 logger = structlog.get_logger(__name__)
 _RECLAIM_TIMEOUT = 5.0
@@ -259,6 +259,9 @@ class Btrfs(Dir, StreamingDriver):
 
     async def usage(self, volume: Volume) -> int | None:
         return await quotas.usage(self.path(volume))
+
+    async def exceeds(self, volume: Volume, size: int) -> bool:
+        return await quotas.measure(self.path(volume)) > size * FULL_VOLUME_RATIO
 
 
 def _replace(path: Path, fresh: Path, before: Path) -> None:

@@ -31,6 +31,22 @@ async def usage(path: Path) -> int | None:
     return await trio.to_thread.run_sync(_referenced_bytes, path)
 
 
+async def measure(path: Path) -> int:
+    """Return the bytes of a subvolume and its nested ones, once the kernel has accounted for them. Enables quotas."""
+    if await usage(path) is None:
+        await run("btrfs", "quota", "enable", path)
+    await trio.to_thread.run_sync(_finish_accounting, path)
+    return await usage(path) or 0
+
+
+def _finish_accounting(path: Path) -> None:
+    _group_nested(path, subvolumes.identify(path).number)
+    subvolumes.sync(path.parent)
+    resume(path.parent)
+    with subvolumes.wrap_errors(f"Failed to measure {path}"), open_directory(path.parent) as directory:
+        fcntl.ioctl(directory, _WAIT)
+
+
 async def limit(path: Path, size: int) -> None:
     """Limit a subvolume, together with its current nested subvolumes, to `size` bytes. 0 removes the limit.
 

@@ -41,6 +41,8 @@ _POOL_ENTRIES = {
     *("buckets", "containers-snapshots", "virtual-machines", "virtual-machines-snapshots"),  # LXD's.
 }
 """What the top directory of a pool can contain, besides hidden files."""
+FULL_VOLUME_RATIO = 1.05
+"""Usage, relative to the quota, that a full volume or a copy of it may have because of metadata."""
 NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
 
 
@@ -261,6 +263,9 @@ class Dir(Driver):
         if not self.capabilities.quotas:
             return None  # Running du is too expensive for a state request. LXD omits it too.
         return await trio.to_thread.run_sync(project_quota.usage, self.path(volume))
+
+    async def exceeds(self, volume: Volume, size: int) -> bool:
+        return (await self.usage(volume) or 0) > size * FULL_VOLUME_RATIO
 
 
 def _rename(path: Path, new: Path) -> None:

@@ -18,7 +18,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Freezer, Kind, Resources, StreamingDriver, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import backups, lxd_layout, quotas, streams
-from lxdnode.drivers.storage.zfs.cli import BUSY, get
+from lxdnode.drivers.storage.zfs.cli import BUSY, get, sync
 from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, Datasets
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
@@ -183,15 +183,21 @@ class Zfs(RecoverableDriver, StreamingDriver):
                     f"Cannot replace the files of {volume}: that deletes one of its snapshots, and with it "
                     f'{", ".join(foreign)}. Remove that with the "zfs" command first'
                 )
-        if size:
-            source = datasets.path(dataset_name(snapshot))
-            image = 0 if self._uses_refquota(volume.config) else (await quotas.read(source)).image
-            needed = int((await get(source, "referenced"))[0]) - image
-            if needed > size + quotas.OVERSHOOT:
-                raise RestoreRefused(
-                    f"Cannot replace the files of {volume}: the new ones need {needed} bytes, but its size is {size}. "
-                    "Increase the size first"
-                )
+        if size and (needed := await self._needed_size(snapshot, volume.config)) > size + quotas.OVERSHOOT:
+            raise RestoreRefused(
+                f"Cannot replace the files of {volume}: the new ones need {needed} bytes, but its size is {size}. "
+                "Increase the size first"
+            )
+
+    async def _needed_size(self, files: Volume, config: Mapping[str, str]) -> int:
+        """Return the bytes of `files` that count towards the size of a volume with the configuration `config`."""
+        path = self.datasets.path(dataset_name(files))
+        image = 0 if self._uses_refquota(config) else (await quotas.read(path)).image
+        return int((await get(path, "referenced"))[0]) - image
+
+    async def exceeds(self, volume: Volume, size: int) -> bool:
+        await sync(self.datasets.path(dataset_name(volume)))
+        return await self._needed_size(volume, volume.config) > size + min(quotas.OVERSHOOT, size)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         async def copy_files() -> None:

@@ -49,6 +49,7 @@ class Tarball:
 
     path: Path
     index: Index
+    max_size: int | None = None
 
     def discard(self) -> None:
         """Remove the tarball and its decompressed copy."""
@@ -58,7 +59,7 @@ class Tarball:
     async def decompress(self) -> Path:
         """Return the path of the uncompressed tarball, decompressing it first if necessary."""
         with interruptible():
-            return await archive.decompress(self.path, self.decompressed_path)
+            return await archive.decompress(self.path, self.decompressed_path, self.max_size)
 
     @property
     def decompressed_path(self) -> Path:
@@ -66,8 +67,11 @@ class Tarball:
         return self.path.with_name(f"{self.path.name}.plain")
 
 
-async def receive(directory: Path, chunks: AsyncIterator[bytes]) -> Tarball:
+async def receive(directory: Path, chunks: AsyncIterator[bytes], max_size: int | None = None) -> Tarball:
     """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
+
+    Args:
+        max_size: Bytes that the decompressed tarball may have, if they are limited.
 
     Raises:
         Invalid: The upload is not a backup.
@@ -76,11 +80,11 @@ async def receive(directory: Path, chunks: AsyncIterator[bytes]) -> Tarball:
     path = directory / f".import-{uuid.uuid4()}"
     try:
         await _write(path, chunks)
-        await archive.convert_squashfs(path)
+        await archive.convert_squashfs(path, max_size)
         text = await archive.read(path, archive.INDEX)
         if text is None:
             raise Invalid("Backup is missing index.yaml")
-        return Tarball(path, await trio.to_thread.run_sync(backup_format.read_index, text))
+        return Tarball(path, await trio.to_thread.run_sync(backup_format.read_index, text), max_size)
     except DriverError as error:
         large_files.unlink(path)
         raise Invalid(str(error)) from None

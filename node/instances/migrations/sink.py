@@ -85,9 +85,10 @@ class ContainerSink:
         """Exchange migration headers with the source, and return the snapshots that it will send, oldest first."""
         self._on_reserved()
         snapshots = await self.receive_header()
-        await self._sink.send_header(
-            self._storage.driver(pool).config, native=self._storage.streams.supports_migration(pool)
-        )
+        # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
+        is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
+        native = self._storage.streams.supports_migration(pool) and not is_limited
+        await self._sink.send_header(self._storage.driver(pool).config, native=native)
         return snapshots
 
     async def receive_header(self) -> tuple[Snapshot, ...]:

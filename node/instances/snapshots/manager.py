@@ -12,6 +12,7 @@ import trio
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
@@ -209,6 +210,9 @@ class Snapshots:
             await self._volumes.check_restore(owner.pool, root_volume(owner), name, lost.values())
             self._node.store.check_quorum()
             await self._containers.root_volumes.recover_snapshot_rename(id)
+            instance_db.restore_snapshot(preview := Tx(self._node.log.state), container, id, self._containers.host)
+            files = Volume(Kind.SNAPSHOT, f"{owner.qualified_name}/{name}", owner.volume)
+            await self._containers.root_volumes.check_fits(expand(preview, container), files)
             runs = self._containers.runner.live(container) is not None
             intent = SnapshotIntent("start", container, runs=runs or stateful, stateful=stateful)
             try:
@@ -222,6 +226,7 @@ class Snapshots:
                 self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
                 raise
             self._clear_intent(id)
+        await self._containers.held_allocations.release(container)
 
     def _snapshots_destroyed_by_restore(self, container: str, owner: Container, id: str) -> dict[str, str]:
         """Return the names, by ID, of the newer snapshots that restoring a snapshot would destroy.

@@ -1,5 +1,6 @@
 """Project limits and placement restrictions in a cluster, and the usage that the API reports."""
 
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -7,10 +8,11 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.images import unique_image
-from tests.harness.projects import SHARED_IMAGES, create, lxc, temporary_project
+from tests.harness.projects import SHARED_IMAGES, create, findings, lxc, read_note, temporary_project, write_note
 from tests.harness.restricted import Client
 
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+SIZED_VOLUMES = "/1.0/storage-pools/sized/volumes/custom"
 MIB = 1 << 20
 
 
@@ -21,8 +23,16 @@ def resource(member: Daemon, project: str, name: str) -> tuple[int, int]:
 
 
 def block_volume(name: str, mebibytes: int) -> dict[str, object]:
-    """Return a request for a block volume, the only type that has a size in a `dir` pool."""
+    """Return a request for a block volume, the only type whose size a `dir` pool enforces."""
     return {"name": name, "content_type": "block", "config": {"size": f"{mebibytes}MiB"}}
+
+
+@pytest.fixture(scope="module")
+def sized(cluster: Cluster) -> Iterator[dict[str, str]]:
+    """A root disk of 4 MiB in the btrfs pool `sized`."""
+    cluster[1].post("/1.0/storage-pools", {"name": "sized", "driver": "btrfs"})
+    yield {"type": "disk", "path": "/", "pool": "sized", "size": "4MiB"}
+    cluster[1].delete("/1.0/storage-pools/sized")
 
 
 @pytest.mark.extension("projects_limits_instances")
@@ -75,14 +85,13 @@ def test_memory_limit_covers_updates_profiles_restores_and_copies(cluster: Clust
 
 
 @pytest.mark.extension("projects_limits_disk")
-def test_disk_limit_covers_root_disks_and_moved_or_refreshed_volumes(cluster: Cluster) -> None:
+def test_disk_limit_covers_root_disks_and_moved_or_refreshed_volumes(cluster: Cluster, sized: dict[str, str]) -> None:
     member, exceeded = cluster[1], 'Reached maximum aggregate value "10MiB" for "limits.disk"'
     with temporary_project(member, "p", {"limits.disk": "10MiB"}), temporary_project(member, "free"):
-        root = {"type": "disk", "path": "/", "pool": "default", "size": "4MiB"}
-        create(member, "p", "c1", devices={"root": root})
+        create(member, "p", "c1", devices={"root": sized})
         member.post(f"{VOLUMES}?project=p", block_volume("small", 2))
         member.post(f"{VOLUMES}?project=free", block_volume("large", 8))
-        create(member, "free", "c2", devices={"root": root | {"size": "5MiB"}})
+        create(member, "free", "c2", devices={"root": sized | {"size": "5MiB"}})
         source = {"type": "copy", "pool": "default", "name": "large", "project": "free"}
         for method, url, body in (
             ("POST", f"{VOLUMES}?project=p&target=m2", block_volume("new", 5)),
@@ -95,10 +104,117 @@ def test_disk_limit_covers_root_disks_and_moved_or_refreshed_volumes(cluster: Cl
             with pytest.raises(ApiError, match=exceeded):
                 member.call(method, url, body)
         with pytest.raises(ApiError, match='custom volume "new" has no "size"'):
-            member.post(f"{VOLUMES}?project=p", {"name": "new"})
+            member.post(f"{SIZED_VOLUMES}?project=p", {"name": "new"})
         assert resource(member, "p", "disk") == (10 * MIB, 6 * MIB)
         member.post(f"{VOLUMES}/small/snapshots?project=p", {"name": "usable"})
         assert member.get("/internal/cluster/status")["unknown"] == []
+
+
+def test_pool_without_quotas_warns_about_sizes_and_is_refused_under_a_limit(
+    cluster: Cluster, sized: dict[str, str]
+) -> None:
+    member = cluster[1]
+    unenforced = {"root": sized | {"pool": "default"}}
+    with temporary_project(member, "p"), temporary_project(member, "free"):
+        for project in ("p", "free"):
+            create(member, project, project, target="m2", devices=unenforced)
+        member.post(f"{VOLUMES}?project=free&target=m2", {"name": "v", "config": {"size": "1MiB"}})
+        member.patch("/1.0/projects/p", {"config": {"limits.disk": "50MiB"}})
+        assert findings(cluster[2]) == ["Volume size is not enforced", "Project disk limit is not enforced"]
+        member.post("/1.0/instances/p?project=p", {"migration": True, "pool": "sized"})
+        assert findings(cluster[2]) == ["Volume size is not enforced"]
+        for url, body in (
+            ("/1.0/instances?project=p", {"name": "c", "source": {"type": "none"}, "devices": unenforced}),
+            ("/1.0/instances/p?project=p", {"migration": True, "pool": "default"}),
+            ("/1.0/instances/free?project=free", {"migration": True, "project": "p"}),
+            (f"{VOLUMES}?project=p&target=m3", {"name": "v", "config": {"size": "1MiB"}}),
+            (f"{VOLUMES}/v?project=free", {"name": "v", "pool": "default", "project": "p"}),
+        ):
+            with pytest.raises(ApiError, match='storage pool "default" cannot enforce sizes'):
+                member.post(url, body)
+
+
+@pytest.mark.extension("projects_limits_disk_pool")
+def test_pool_limit_counts_only_that_pool(cluster: Cluster, sized: dict[str, str]) -> None:
+    member = cluster[1]
+    with temporary_project(member, "p", SHARED_IMAGES | {"limits.disk.pool.sized": "6MiB"}):
+        create(member, "p", "inside", target="m2", devices={"root": sized})
+        create(member, "p", "outside", target="m3", devices={"root": sized | {"pool": "default"}})
+        member.post(f"{SIZED_VOLUMES}?project=p&target=m3", {"name": "v", "config": {"size": "1MiB"}})
+        assert resource(member, "p", "disk.sized") == (6 * MIB, 5 * MIB)
+        for method, url, body in (
+            ("PATCH", f"{SIZED_VOLUMES}/v", {"config": {"size": "3MiB"}}),
+            ("POST", "/1.0/instances/outside", {"migration": True, "pool": "sized"}),
+        ):
+            with pytest.raises(ApiError, match='aggregate value "6MiB" for "limits.disk.pool.sized"'):
+                member.call(method, f"{url}?project=p", body)
+        for pool, refusal in (("default", "is too low"), ("missing", "does not exist")):
+            with pytest.raises(ApiError, match=refusal):
+                member.patch("/1.0/projects/p", {"config": {f"limits.disk.pool.{pool}": "0"}})
+        member.delete("/1.0/instances/outside?project=p")
+        member.patch("/1.0/projects/p", {"config": {"limits.disk.pool.default": "0"}})
+        assert member.get("/1.0/storage-pools?project=p") == ["/1.0/storage-pools/sized"]
+
+
+@pytest.mark.extension("projects_restricted_storage_pool_access")
+def test_project_sees_and_uses_only_the_listed_pools(cluster: Cluster, sized: dict[str, str], tmp_path: Path) -> None:
+    member = cluster[1]
+    key = "restricted.storage-pools.access"
+    with temporary_project(member, "p", SHARED_IMAGES | {"restricted": "true", key: "default"}):
+        client = Client.generate(tmp_path / "tenant").trust(cluster.members, ["p"])
+        create(member, "p", "c", target="m2")
+        assert client.call(member, "GET", "/1.0/storage-pools?project=p") == ["/1.0/storage-pools/default"]
+        assert client.request(member, "GET", "/1.0/storage-pools/sized?project=p")[0] == 404
+        disk = {"type": "disk", "path": "/mnt", "pool": "sized", "source": "v"}
+        for url, body in (
+            ("/1.0/instances", {"name": "d", "source": {"type": "none"}, "devices": {"root": sized}}),
+            ("/1.0/instances/c", {"migration": True, "pool": "sized"}),
+            ("/1.0/profiles", {"name": "root", "devices": {"root": sized}}),
+            ("/1.0/profiles", {"name": "data", "devices": {"data": disk}}),
+            (SIZED_VOLUMES, {"name": "v"}),
+        ):
+            with pytest.raises(ApiError, match=key):
+                client.call(member, "POST", f"{url}?project=p", body)
+        member.patch("/1.0/projects/p", {"config": {key: "default, sized"}})
+        client.call(member, "POST", f"{SIZED_VOLUMES}?project=p", {"name": "v"})
+        with pytest.raises(ApiError, match='Conflict detected .* custom volume "v"'):
+            member.patch("/1.0/projects/p", {"config": {key: "default"}})
+        member.delete(client.url)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["m2", "m3"], ids=["same-member", "other-member"])
+def test_restricted_client_refreshes_and_rebuilds(
+    cluster: Cluster, sized: dict[str, str], tmp_path: Path, target: str
+) -> None:
+    member = cluster[1]
+    with temporary_project(member, "p", SHARED_IMAGES | {"restricted": "true", "limits.disk": "16MiB"}):
+        client = Client.generate(tmp_path / "tenant").trust(cluster.members, ["p"])
+        client.lxc(member, "remote", "add", "corp", member.address, "--accept-certificate", "--project", "p")
+        client.lxc(member, "remote", "switch", "corp")
+        files = {}
+        for name, owner in (("a", cluster[2]), ("b", cluster[int(target[1])])):
+            create(member, "p", name, target=owner.name, devices={"root": sized})
+            owner.post(f"{SIZED_VOLUMES}?project=p", {"name": name, "config": {"size": "4MiB"}})
+            files[name] = owner.mounted / f"storage-pools/sized/custom/p_{name}/f"
+        write_note(member, "p", "a", "new")
+        client.lxc(member, "copy", "a", "b", "--refresh")
+        assert read_note(member, "p", "b") == "new"
+        client.call(member, "POST", "/1.0/instances/b/rebuild?project=p", {"source": {"type": "none"}})
+        assert member.get("/1.0/instances/b/files?path=/&project=p") == []
+        files["a"].write_text("new")
+        members = []
+        if target != "m2":  # Each member can have a volume of the same name.
+            lxc(member, "p", "project set p restricted.cluster.target=allow")
+            members = ["--mode=relay", "--target=m2", f"--destination-target={target}"]
+        client.lxc(member, "storage", "volume", "copy", "sized/a", "sized/b", "--refresh", *members)
+        assert files["b"].read_text() == "new"
+        lxc(member, "p", "project set p restricted.snapshots=allow")
+        lxc(member, "p", "snapshot a")
+        lxc(member, "p", "project unset p restricted.snapshots")
+        with pytest.raises(AssertionError, match="doesn't allow for snapshot creation"):
+            client.lxc(member, "copy", "a", "b", "--refresh")
+        member.delete(client.url)
 
 
 def test_images_together_must_fit_into_the_disk_limit(cluster: Cluster) -> None:

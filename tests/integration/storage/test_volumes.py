@@ -39,7 +39,6 @@ def test_volume_is_created_copied_renamed_and_deleted(server: Daemon) -> None:
         ({"name": "v"}, "You must provide a storage volume type of the storage volume"),
         ({"name": "v", "type": "image"}, "Currently not allowed to create storage volumes of type image"),
         ({"name": "v", "type": "custom", "source": {"type": "magic"}}, "unknown source type magic"),
-        ({"name": "v", "type": "custom", "config": {"size": "1GB"}}, "the key size cannot be used with dir"),
     ],
 )
 def test_invalid_volume_fails_with_lxd_error_message(server: Daemon, body: object, message: str) -> None:
@@ -91,8 +90,9 @@ def test_copy_drops_keys_unsupported_by_target_pool(cluster: Cluster) -> None:
     asked: dict[str, Any] = {"name": "large", "config": {"size": "20MB", "user.x": "y"}, "source": source}
     cluster[3].post(f"{POOLS}/dir/volumes/custom?target=m2", asked)
     assert cluster[1].get(f"{POOLS}/dir/volumes/custom/large")["config"] == {"user.x": "y"}
-    with pytest.raises(ApiError, match="the key size cannot be used with dir storage volumes"):
-        cluster[3].post(f"{POOLS}/dir/volumes/custom?target=m2", asked | {"name": "other", "config": {"size": "30MB"}})
+    cluster[3].post(f"{POOLS}/dir/volumes/custom?target=m2", asked | {"name": "other", "config": {"size": "30MB"}})
+    assert cluster[1].get(f"{POOLS}/dir/volumes/custom/other")["config"] == {"size": "30MB"}
+    cluster[1].delete(f"{POOLS}/dir/volumes/custom/other")
     for url in ("dir/volumes/custom/large", "btrfs/volumes/custom/small", "btrfs", "dir"):
         cluster[1].delete(f"{POOLS}/{url}")
 

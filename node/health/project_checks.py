@@ -1,0 +1,57 @@
+"""Health check of the project limits that this member has to enforce."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.node.health.findings import Context, Finding
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.projects import limits
+from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, container_url
+from lxdnode.node.storage.records import POOLS, VOLUMES
+
+
+def check_limits(context: Context) -> Iterator[Finding]:
+    """Check that sizes are enforced, and that containers have the limits that their projects count. Blocks."""
+    for pool_id, pool in context.view.all(POOLS):
+        if pool.member_state(context.member).state == "created":
+            driver = find_driver(pool.driver)(context.directory, pool.name, pool.config_for(context.member))
+            if not driver.capabilities.quotas and driver.is_mounted:
+                yield from _unenforced_sizes(context, pool_id, pool.name)
+    for id, held in context.view.all(HELD_ALLOCATIONS):
+        if (container := context.view.get(CONTAINERS, id)) and container.member == context.member:
+            yield Finding(
+                "Lowered limit is not in effect",
+                "low",
+                f'Container "{container.name}" still counts with its previous, higher value towards '
+                f'{" and ".join(held.amounts)} of project "{container.project}"',
+                "Stop the container, delete files from its root disk if that is too small, or raise the value again",
+                container.qualified_name,
+                container_url(container.project, container.name),
+            )
+
+
+def _unenforced_sizes(context: Context, pool_id: str, pool: str) -> Iterator[Finding]:
+    """Yield a finding for each project that relies on sizes in a pool without quotas."""
+    view = context.view
+    counts = Counter(
+        volume.project
+        for _id, volume in view.all(VOLUMES, pool_id)
+        if volume.member == context.member and not volume.is_block and parse_size(volume.config.get("size", ""))
+    )
+    for _id, project in view.all(PROJECTS):
+        if limits.disk_limit_key(view, project.name, pool):
+            containers = (container for _id, container in view.in_project(CONTAINERS, project.name))
+            counts.update(one.project for one in containers if (one.member, one.pool) == (context.member, pool))
+    for name, count in sorted(counts.items()):
+        key = limits.disk_limit_key(view, name, pool)
+        yield Finding(
+            "Project disk limit is not enforced" if key else "Volume size is not enforced",
+            "moderate" if key else "low",
+            f'Storage pool "{pool}" cannot enforce the size of {count} of the volumes of project "{name}"'
+            + (f", which can therefore exceed {key}" if key else ""),
+            "Move them to a pool that enforces sizes" + ("" if key else ", or unset their size"),
+            f"{pool}: {name}",
+            f"/1.0/storage-pools/{pool}",
+        )
