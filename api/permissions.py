@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import AsyncIterator
+from contextlib import closing
 from enum import Enum
 
 from lxdnode.api.request import ApiRequest
@@ -9,6 +10,7 @@ from lxdnode.drivers.config import format_size
 from lxdnode.node.errors import Forbidden, TooLarge
 from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE, get_project
+from lxdnode.node.projects.uploads import Upload
 
 
 class Permission(Enum):
@@ -72,15 +74,13 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
 def limit_upload(request: ApiRequest, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Limit the size of a restricted client's image or backup, which is stored beside the database until it is checked.
 
-    The iterator raises TooLarge once the upload exceeds the project's `limits.disk` or half of the free space.
+    The iterator raises TooLarge once the project's uploads exceed its `limits.disk`, or this one half of the free
+    space.
     """
     if request.caller.is_admin:
         return chunks
-    project = get_project(request.node.store.view(), request.project)
-    bounds = [(shutil.disk_usage(request.node.directory).free // 2, "half of this member's free disk space")]
-    if (disk := limits.configured(project).get(limits.DISK)) is not None:
-        bounds.append((disk, f'"{limits.DISK}" of project "{project.name}"'))
-    return _at_most(chunks, *min(bounds))
+    upload = Upload(request.node.store.view(), request.project)
+    return _counted(chunks, upload, shutil.disk_usage(request.node.directory).free // 2)
 
 
 def max_backup_size(request: ApiRequest) -> int | None:
@@ -95,10 +95,12 @@ def max_backup_size(request: ApiRequest) -> int | None:
     return disk and 2 * disk  # Leave room for tar's headers.
 
 
-async def _at_most(chunks: AsyncIterator[bytes], limit: int, reason: str) -> AsyncIterator[bytes]:
-    size = 0
-    async for chunk in chunks:
-        size += len(chunk)
-        if size > limit:
-            raise TooLarge(f"The upload is larger than {format_size(limit)}, which is {reason}")
-        yield chunk
+async def _counted(chunks: AsyncIterator[bytes], upload: Upload, limit: int) -> AsyncIterator[bytes]:
+    with closing(upload):
+        async for chunk in chunks:
+            upload.add(len(chunk))
+            if upload.size > limit:
+                raise TooLarge(
+                    f"The upload is larger than {format_size(limit)}, which is half of this member's free disk space"
+                )
+            yield chunk

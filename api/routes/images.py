@@ -101,7 +101,7 @@ async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Ope
     """Receive an image upload and start its import. A push `token`, if given, is consumed."""
     if token is not None:
         token.cancel()
-    incoming = request.services.images.incoming(limit_size=token is not None)
+    incoming = request.services.images.incoming(limit_size=token is not None, project=token.project if token else "")
     async with incoming.received():
         try:
             wanted: UploadOptions | Invalid = await image_transfer.receive(request, chunks, incoming)
@@ -272,7 +272,7 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
 
     async def run(operation: Operation) -> None:
         _check_source(source)
-        async with request.services.images.incoming() as incoming:
+        async with request.services.images.incoming(project=wanted.project) as incoming:
             requested = PublishSource(
                 source.name, body.properties or None, body.compression_algorithm, source.project or request.project
             )

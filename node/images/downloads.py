@@ -105,7 +105,7 @@ class Downloads:
         options: DownloadOptions,
     ) -> bool:
         """Download an image and add it to the cluster. Return False if another request added it first."""
-        async with self._images.incoming(limit_size=True) as incoming:
+        async with self._images.incoming(limit_size=True, project=options.project) as incoming:
             image = options.apply(await self._download(server, remote_image, incoming, report), source, remote_image)
             async with self._images.lock(remote_image.fingerprint, "download"):
                 options.check()

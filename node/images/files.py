@@ -20,6 +20,7 @@ import trio
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.linux.fsync import start_writeback
 from lxdnode.node.errors import NodeError
+from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.trio_util import unwrap_exception_groups
 
 _BLOCK = 1 << 20
@@ -71,15 +72,17 @@ class IncomingImage:
     Between those two blocks, the files wait for the import operation.
     """
 
-    def __init__(self, directory: Path, *, limit_size: bool = False) -> None:
+    def __init__(self, directory: Path, *, limit_size: bool = False, upload: Upload | None = None) -> None:
         """Prepare to receive an image in `directory`.
 
         Args:
             limit_size: Fail if the image would take more than half of the free space. A remote server can send any
                 amount, even unprompted during an auto-update, and the database and containers share the disk.
+            upload: Counts the image towards its project's disk limit.
         """
         self._directory = directory
         self._limit_size = limit_size
+        self._upload = upload
         self._size = 0
         self._stem = f".incoming-{uuid.uuid4()}"
         self._hash = hashlib.sha256()
@@ -123,11 +126,15 @@ class IncomingImage:
         for descriptor in self._open.values():
             os.close(descriptor)
         self._open.clear()
+        if self._upload:
+            self._upload.close()
         for part in PARTS:
             large_files.unlink(self._path(part))
 
     async def write(self, part: str, chunk: bytes) -> None:
         """Append bytes to a part of the image."""
+        if self._upload:
+            self._upload.add(len(chunk))
         if part != self._part:
             await self._flush()
             self._part = part

@@ -18,6 +18,7 @@ from lxdnode.node.images.metadata import check_file_boundary, check_not_truncate
 from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -109,9 +110,15 @@ class Images:
         """Directory that holds the image files."""
         return self._node.directory / "images"
 
-    def incoming(self, *, limit_size: bool = False) -> IncomingImage:
-        """Return temporary files for receiving an image. Set `limit_size` to limit the size of a remote download."""
-        return IncomingImage(self.directory, limit_size=limit_size)
+    def incoming(self, *, limit_size: bool = False, project: str = "") -> IncomingImage:
+        """Return temporary files for receiving an image.
+
+        Args:
+            limit_size: Limit the size of a remote download by the free space.
+            project: The project whose disk limit applies, if any.
+        """
+        upload = Upload(self._node.store.view(), project) if project else None
+        return IncomingImage(self.directory, limit_size=limit_size, upload=upload)
 
     async def import_upload(self, incoming: IncomingImage, options: UploadOptions, requestor: str) -> tuple[str, int]:
         """Validate a received upload, add it as an image, and return (fingerprint, size).

@@ -237,6 +237,15 @@ def test_upload_of_restricted_client_stops_at_the_disk_limit(cluster: Cluster, t
     assert not [*member.directory.glob("images/.incoming-*"), *member.directory.glob("backups/.import-*")]
 
 
+def test_publication_stops_at_the_disk_limit(cluster: Cluster) -> None:
+    member = cluster[2]
+    with temporary_project(member, "p", {"limits.disk": "10"}), temporary_project(member, "free"):
+        create(member, "free", "c", target="m2")
+        with pytest.raises(ApiError, match="being received are larger than 10B"):
+            member.post("/1.0/images?project=p", {"source": {"type": "container", "name": "c", "project": "free"}})
+    assert not [*member.directory.glob("images/.incoming-*")]
+
+
 @pytest.mark.extension("usedby_consistency")
 def test_used_by_names_the_project_and_the_member_of_a_volume(cluster: Cluster) -> None:
     with temporary_project(cluster[1], "p"):

@@ -1,6 +1,7 @@
 """The check of project limits and restrictions on transactions, and the declarations that it relies on."""
 
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 from unittest.mock import Mock
 
@@ -8,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
-from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.errors import Forbidden, Invalid, TooLarge
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.networks.records import NETWORKS, Network
@@ -18,6 +19,7 @@ from lxdnode.node.projects import admission, restrictions
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import SCHEMA_VERSION, Project
+from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.storage.records import VOLUMES, Volume
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
@@ -303,3 +305,13 @@ def test_restricted_container_cannot_take_all_ports_of_a_bridge() -> None:
     database.transact(creation("a", devices=nics))
     with pytest.raises(Forbidden, match="Too many network devices .* it has 17, and at most 16"):
         database.transact(creation("b", devices=nics | {"more": MANAGED_NIC}))
+
+
+def test_concurrent_uploads_share_the_disk_limit() -> None:
+    view = Database({"limits.disk": "100"}).view
+    with closing(Upload(view, "p")) as first, closing(Upload(view, "p")) as second:
+        first.add(60)
+        with pytest.raises(TooLarge, match="limits.disk"):
+            second.add(60)
+        first.close()
+        second.add(100)

@@ -99,6 +99,8 @@ ALLOWED_CALLS = {
     "node/instances/running/handle.py: os.open": _OWN,
     "node/instances/running/attached_devices.py: temporary.write_bytes": _OWN,
     "node/instances/running/attached_devices.py: file.read_bytes": _OWN,
+    "node/instances/files.py: Process.open": "a pidfd of the daemon's own child",
+    "node/instances/files.py: command.running": "cat gets no path, only a descriptor that Root has opened",
     "node/instances/logs.py: shutil.rmtree": _OWN,
     "node/instances/instance_types.py: "
     "(files('lxdnode.node.instances') / 'instance-types.yaml').read_text": "our own package",
