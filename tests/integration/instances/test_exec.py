@@ -322,8 +322,12 @@ def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     directory = Path(f"/proc/{_daemon_pid(server)}/fd")
     server.lxc("exec", "-T", container, "--", "true")
 
-    def held() -> int:  # Skip Raft log files, which are opened on first write.
-        return sum(not one.readlink().is_relative_to(server.directory) for one in directory.iterdir())
+    [dnsmasq] = (path.read_text().strip() for path in server.directory.glob("networks/*/dnsmasq.pid"))
+
+    def held() -> int:
+        """Skip Raft log files, which are opened on first write, and the watch on dnsmasq, which comes and goes."""
+        others = (one for one in directory.iterdir() if not one.readlink().is_relative_to(server.directory))
+        return sum(f"\nPid:\t{dnsmasq}\n" not in Path(f"{directory}info", one.name).read_text() for one in others)
 
     one_more = server.get(f"/1.0/containers/{container}/state")["processes"] + 1
     before = within(5, "the descriptors can be counted", held)
