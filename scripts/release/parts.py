@@ -49,6 +49,13 @@ PARTS = {
         "LVM pools", "lab", "^(?!.*(projects/|pool_recovery)).*lvm", _UML, covers=_without_drivers("zfs", "ceph")
     ),
     "ceph": Part("Ceph pools", "lab", "ceph", _UML, covers=_without_drivers("zfs", "lvm")),
+    "quotas": Part(
+        "copies on `dir` pools with project quotas",
+        "lab",
+        r"\[prjquota-",
+        _UML,
+        covers=_without_drivers("zfs", "lvm", "ceph"),
+    ),
     # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.
     "criu": Part("checkpoints and live migration", "lab", r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)"),
     "docker": Part("Docker in a container", _LONG, r"test_docker\.py"),
