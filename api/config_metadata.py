@@ -7,7 +7,8 @@ from typing import Any
 from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.network.keys import MACVLAN, NETWORK, PHYSICAL
-from lxdnode.drivers.storage.keys import POOL, VOLUME
+from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
+from lxdnode.drivers.storage.registry import DRIVER_NAMES
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.projects.keys import PROJECT_KEYS
@@ -67,7 +68,15 @@ def describe_all() -> dict[str, Any]:
     configs: dict[str, Any] = {}
     for entity in ENTITIES:
         groups = configs.setdefault(entity.name, {})
-        for key in sorted(entity.keys, key=lambda key: key.name):
+        for key in sorted([*entity.keys, *entity.keys.ignored], key=lambda key: key.name):
             group = groups.setdefault(entity.group or key.name.partition(".")[0], {"keys": []})
             group["keys"].append({key.name: describe_key(entity, key)})
-    return {"configs": configs}
+    # LXD has an entity for each storage driver, and Terraform refuses the keys that are not listed there.
+    pool_keys = configs["storage-pool"]["pool-conf"]["keys"]
+    volume_keys = configs["storage-volume"]["volume-conf"]["keys"]
+    for driver in DRIVER_NAMES:
+        configs[f"storage-{driver}"] = {
+            "pool-conf": {"keys": [entry for entry in pool_keys if is_pool_key_of(driver, *entry)]},
+            "volume-conf": {"keys": [entry for entry in volume_keys if is_volume_key_of(driver, *entry)]},
+        }
+    return {"configs": configs, "entities": {}}

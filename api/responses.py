@@ -12,6 +12,7 @@ from quart.wrappers import Response
 from quart.wrappers.response import DataBody, ResponseBody
 from quart_trio.wrappers import TrioResponse
 
+from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.node import errors
 from lxdnode.node.images.http_bodies import blocks
 from lxdnode.node.trio_util import next_slice, take_turn
@@ -29,6 +30,7 @@ _SYNC = {
 }
 _CODES: tuple[tuple[type[BaseException], int], ...] = (
     (errors.Invalid, 400),
+    (InvalidSetting, 400),
     (errors.Forbidden, 403),
     (errors.NotFound, 404),
     (errors.AlreadyExists, 409),
@@ -181,7 +183,8 @@ def error(code: int, message: str) -> Response:
 
     It includes the empty fields of LXD 5.0.2, because current clients decode every response into one struct.
     """
-    body = {"type": "error", "status": "", "status_code": 0, "operation": "", "error_code": code, "error": message}
+    body = {"type": "error", "status": "", "status_code": 0, "operation": "", "error_code": code}
+    body |= errors.error_fields("error", message)
     response = TrioResponse(encoder.encode(body | {"metadata": None}), code, content_type=JSON)
     response.headers["X-Content-Type-Options"] = "nosniff"
     return response

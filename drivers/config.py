@@ -9,6 +9,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from lxdnode.drivers.errors import with_remedy
+
 Check = Callable[[str], None]
 
 _TRUE = frozenset({"true", "1", "yes", "on"})
@@ -69,7 +71,7 @@ def parse_integer(value: str) -> int:
     if value == "":
         return 0
     if not _INTEGER.fullmatch(value) or not -_INT64 <= int(value) < _INT64:
-        raise ValueError(f"Invalid value for an integer: {value}")
+        raise ValueError(f'Invalid value for an integer "{value}"')
     return int(value)
 
 
@@ -117,7 +119,7 @@ def anything(value: str) -> None:
 def boolean(value: str) -> None:
     """Validate a boolean: true, false, yes, no, 1, 0, on or off, in any case."""
     if value and value.lower() not in _TRUE | _FALSE:
-        raise ValueError(f"Invalid value for a boolean: {value}")
+        raise ValueError(f'Invalid value for a boolean "{value}"')
 
 
 @accepts("integer")
@@ -129,10 +131,11 @@ def integer(value: str) -> None:
 @accepts("integer")
 def uint32(value: str) -> None:
     """Validate an integer from 0 to 4294967295."""
+    prefix = f'Invalid value for uint32 "{value}": strconv.ParseUint: parsing "{value}"'
     if value and (not value.isascii() or not value.isdigit()):
-        raise ValueError(f"Invalid value for uint32: {value}: invalid syntax")
+        raise ValueError(f"{prefix}: invalid syntax")
     if value and (len(value) > 10 or int(value) >= 1 << 32):
-        raise ValueError(f"Invalid value for uint32: {value}: value out of range")
+        raise ValueError(f"{prefix}: value out of range")
 
 
 @accepts("integer")
@@ -141,7 +144,7 @@ def priority(value: str) -> None:
     if value == "":
         return
     if not 0 <= parse_integer(value) <= 10:
-        raise ValueError(f"Invalid value for a limit '{value}'. Must be between 0 and 10.")
+        raise ValueError(f'Invalid value for a limit "{value}". Must be between 0 and 10')
 
 
 def size(value: str) -> None:
@@ -167,7 +170,7 @@ def cpus(value: str) -> None:
     if value.count(",") >= _MAX_CPU_RANGES:
         raise ValueError(f"A CPU limit can list at most {_MAX_CPU_RANGES} CPUs or ranges. Use ranges such as 0-3")
     if value and not all(map(_is_cpus, value.split(","))):
-        raise ValueError(f"Invalid CPU limit syntax: {value}")
+        raise ValueError("Invalid CPU limit syntax")
 
 
 def _is_cpus(part: str) -> bool:
@@ -180,7 +183,7 @@ def one_of(*choices: str) -> Check:
 
     def check(value: str) -> None:
         if value and value not in choices:
-            raise ValueError(f"Invalid value: {value} (not one of [{' '.join(choices)}])")
+            raise ValueError(f'Invalid value "{value}" (not one of [{" ".join(choices)}])')
 
     _CHOICES[check] = choices
     return check
@@ -190,17 +193,33 @@ def one_of(*choices: str) -> Check:
 def port(value: str) -> None:
     """Validate a port number from 1 to 65535."""
     if value and not (value.isascii() and value.isdigit() and len(value) < 10 and 1 <= int(value) <= 65535):
-        raise ValueError(f"Invalid port number: {value}")
+        raise ValueError(f'Invalid port number "{value}"')
 
 
 def interface_name(value: str) -> None:
     """Validate a network interface name."""
     if len(value) < 2:
-        raise ValueError("Interface name is too short (minimum 2 characters)")
+        raise ValueError("Network interface is too short (minimum 2 characters)")
     if len(value) > 15:
-        raise ValueError("Interface name is too long (maximum 15 characters)")
+        raise ValueError("Network interface is too long (maximum 15 characters)")
     if not re.fullmatch(r"[A-Za-z0-9_.-]+", value):
-        raise ValueError("Interface name contains invalid characters")
+        raise ValueError("Network interface contains invalid characters")
+
+
+_HOSTNAME_RULES = {
+    ".{1,63}": "must be 1-63 characters long",
+    "[^-].*": 'must not start with "-" character',
+    ".*[^-]": 'must not end with "-" character',
+    "[^0-9].*": "must not start with a number",
+    "[A-Za-z0-9-]+": "can only contain alphanumeric and hyphen characters",
+}
+
+
+def hostname(value: str) -> None:
+    """Validate a host name without a domain. It cannot be empty."""
+    for pattern, rule in _HOSTNAME_RULES.items():
+        if not re.fullmatch(pattern, value, re.DOTALL):
+            raise ValueError(f"Name {rule}")
 
 
 def mac_address(value: str) -> None:
@@ -234,7 +253,7 @@ def address(value: str) -> None:
     except ValueError:
         parsed = None
     if parsed is None or "%" in value:
-        raise ValueError(f"Not an IP address: {value}")
+        raise ValueError(f'Not an IP address "{value}"')
 
 
 def address_of(version: int) -> Check:
@@ -258,7 +277,7 @@ def host_address(version: int) -> Check:
     def check(value: str) -> None:
         parsed = _parse_cidr(value, version, "address") if value else None
         if parsed and parsed.ip == parsed.network.network_address and parsed.network.num_addresses > 1:
-            raise ValueError(f"Not a usable IPv{version} address: {value}")
+            raise ValueError(f'Not a usable IPv{version} address "{value}"')
 
     return check
 
@@ -269,7 +288,7 @@ def network_address(version: int) -> Check:
     def check(value: str) -> None:
         parsed = _parse_cidr(value, version, "network") if value else None
         if parsed and parsed.ip != parsed.network.network_address:
-            raise ValueError(f"Not an IPv{version} network address: {value}")
+            raise ValueError(f'Not an IPv{version} network address "{value}"')
 
     return check
 
@@ -279,9 +298,24 @@ def _parse_cidr(value: str, version: int, what: str) -> ipaddress.IPv4Interface 
         parsed = ipaddress.ip_interface(value)
     except ValueError:
         parsed = None
-    if parsed is None or parsed.version != version or "/" not in value or "%" in value:
-        raise ValueError(f"Not an IPv{version} {what}: {value}")
+    if parsed is None or "/" not in value or "%" in value:
+        raise ValueError(f"invalid CIDR address: {value}")
+    if parsed.version != version:
+        raise ValueError(f'Not an IPv{version} {what} "{value}"')
     return parsed
+
+
+def address_range(version: int) -> Check:
+    """Return a validator for a range of IP addresses (`10.0.0.10-10.0.0.99`)."""
+
+    def check(value: str) -> None:
+        first, _, last = (part.strip() for part in value.partition("-"))
+        if not first or not last:
+            raise ValueError("IP range must contain start and end IP addresses")
+        address_of(version)(first)
+        address_of(version)(last)
+
+    return check
 
 
 def or_keywords(check: Check, *keywords: str) -> Check:
@@ -301,7 +335,10 @@ def list_of(check: Check) -> Check:
         for entry in split_list(value):
             if not entry:
                 raise ValueError(f'List "{value}" has an empty entry')
-            check(entry)
+            try:
+                check(entry)
+            except ValueError as error:
+                raise ValueError(f'Item "{entry}": {error}') from None
 
     return each
 
@@ -355,6 +392,22 @@ class Key:
         return name.startswith(head) and name.endswith(tail) and len(name) > len(head) + len(tail)
 
 
+def only_off(feature: str, name: str, off: str = "false") -> Key:
+    """Declare a key of a missing feature that accepts only `off`, the value with which it asks for nothing."""
+
+    def check(value: str) -> None:
+        if value not in ("", off) and not (is_false(off) and is_false(value)):
+            raise ValueError(f'{feature} is not supported. Unset {name}, or set it to "{off}"')
+
+    kind = "bool" if off == "false" else "string"
+    return Key(name, check, live=True, type=kind, doc=f"Only `{off}`. {feature} is not supported")
+
+
+def only_for(feature: str, *names: str, kind: Check = anything) -> list[Key]:
+    """Declare keys that matter only once a missing feature is used, which other keys or requests would have to do."""
+    return [Key(name, kind, live=True, doc=f"Matters only for {feature}") for name in names]
+
+
 class Table:
     """The configuration keys that one object type accepts.
 
@@ -362,15 +415,27 @@ class Table:
 
     Args:
         unsupported: Key names, which may have a wildcard, of LXD's features that are not implemented, each with the
-            name of the feature for the error message.
+            name of the feature for the error message. They can only be unset.
+        ignored: Keys that are accepted and stored, but have no effect. Iterating over the table leaves them out.
+        invalid: The message for a bad value. Like `unknown`, it can use `{key}` and `{owner}`, the object's name.
     """
 
-    def __init__(self, unknown: str, keys: Iterable[Key], unsupported: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        unknown: str,
+        keys: Iterable[Key],
+        unsupported: Mapping[str, str] | None = None,
+        *,
+        ignored: Iterable[Key] = (),
+        invalid: str = "{error}",
+    ) -> None:
+        self._invalid = invalid
+        self.ignored = tuple(ignored)
         self._unsupported = unsupported or {}
         self._unknown = unknown
         self._keys = tuple(keys)
-        self._exact = {key.name: key for key in self._keys if "*" not in key.name}
-        self._families = tuple(key for key in self._keys if "*" in key.name)
+        self._exact = {key.name: key for key in self._keys + self.ignored if "*" not in key.name}
+        self._families = tuple(key for key in self._keys + self.ignored if "*" in key.name)
 
     def __iter__(self) -> Iterator[Key]:
         return iter(self._keys)
@@ -382,10 +447,15 @@ class Table:
         return next((key for key in self._families if key.matches(name)), None)
 
     def known(self, config: Mapping[str, str]) -> dict[str, str]:
-        """Return a configuration without its unknown keys."""
-        return {name: value for name, value in config.items() if self.find(name) is not None}
+        """Return a configuration without its unknown and ignored keys."""
+        return {name: value for name, value in config.items() if self.find(name) and not self.ignores(name)}
 
-    def check(self, name: str, value: str) -> None:
+    def ignores(self, name: str) -> bool:
+        """Return whether a key is declared as having no effect."""
+        key = self.find(name)
+        return any(key is ignored for ignored in self.ignored)
+
+    def check(self, name: str, value: str, owner: str = "") -> None:
         """Validate one configuration key and its value.
 
         Raises:
@@ -395,20 +465,23 @@ class Table:
         if key is None:
             features = (feature for pattern, feature in self._unsupported.items() if Key(pattern).matches(name))
             reason = next((f". {feature} is not supported" for feature in features), "")
-            raise InvalidKey(self._unknown.format(key=name) + reason)
+            if reason and not value:
+                return
+            raise InvalidKey(self._unknown.format(key=name, owner=owner) + reason)
         try:
             key.kind(value)
         except ValueError as error:
-            raise InvalidKey(str(error)) from None
+            raise InvalidKey(self._invalid.format(key=name, owner=owner, error=error)) from None
 
-    def validate(self, config: Mapping[str, str]) -> None:
+    def validate(self, config: Mapping[str, str], owner: str = "") -> None:
         """Validate all keys of a configuration, in sorted order so that the first error is deterministic."""
         for name in sorted(config):
             try:
-                self.check(name, config[name])
+                self.check(name, config[name], owner)
             except InvalidKey as error:
                 # LXD's messages for bad values do not say which key has the value.
-                raise InvalidKey(str(error) if name in str(error) else f'{error} (key "{name}")') from None
+                remedy = "" if name in str(error) else f'Check the key "{name}"'
+                raise InvalidKey(with_remedy(str(error), remedy)) from None
 
     def member_keys(self, config: Mapping[str, str]) -> dict[str, str]:
         """Return the member-specific keys of a configuration."""

@@ -1,9 +1,13 @@
 """Exceptions for rejected and failed requests. The API layer maps them to HTTP status codes.
 
-Each message should name the object and the remedy. Messages that clients parse use LXD's wording.
+Each message should name the object and the remedy. An error that LXD also has uses LXD's wording, and
+gets its remedy from `with_remedy`.
 """
 
-from lxdnode.drivers.errors import DriverError, format_os_error
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from lxdnode.drivers.errors import DriverError, format_os_error, split_remedy, with_remedy
 
 
 class NodeError(Exception):
@@ -56,6 +60,32 @@ class Unavailable(NodeError):
 
 class AlreadyDone(NodeError):
     """The client's transaction ID was already committed, so the repeated request counts as a success."""
+
+
+def not_found(noun: str, name: str) -> NotFound:
+    """Return LXD's error for a missing object, such as a "Storage pool". Only its remedy has the name."""
+    return NotFound(with_remedy(f"{noun} not found", f'Check the name "{name}"'))
+
+
+def instance_busy(action: str) -> NodeError:
+    """Return LXD's error for a container on which another action, such as "create", is running."""
+    return NodeError(f'Instance is busy running a "{action}" operation')
+
+
+@contextmanager
+def error_context(prefix: str) -> Iterator[None]:
+    """Put `prefix` and a colon before the message of a NodeError, as LXD does to name the step that failed."""
+    try:
+        yield
+    except NodeError as error:
+        error.args = (f"{prefix}: {error}",)
+        raise
+
+
+def error_fields(field: str, text: str) -> dict[str, str]:
+    """Return the fields of a response or an operation for an error: `field`, and `remedy` if there is one."""
+    message, remedy = split_remedy(text)
+    return {field: message, "remedy": remedy} if remedy else {field: message}
 
 
 def first_exception(error: BaseException) -> BaseException:

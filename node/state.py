@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.node.auth.trust import Authenticator, CandidLogins
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import instance_busy
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import Members
@@ -85,7 +85,7 @@ class Locks:
             NodeError: Such an action is running.
         """
         if (holder := self.holder(id)) is not None and holder not in compatible:
-            raise NodeError(f"Container is busy running a {holder} operation")
+            raise instance_busy(holder)
         session = _Session(id, compatible)
         self._sessions.append(session)
         try:

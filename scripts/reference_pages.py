@@ -63,6 +63,13 @@ def configuration() -> Iterator[str]:
             rows.append((f"`{key.name}`", fields["type"], fields.get("defaultdesc", ""), " ".join(sentences)))
         yield f"## {entity.title}"
         yield _table(("Key", "Type", "Default", "Description"), rows)
+    yield "## Keys without effect"
+    yield (
+        "These keys belong to features that lxd-node lacks. They are accepted and stored as long as they ask for "
+        "nothing, so that profiles and preseeds written for LXD or Incus apply unchanged."
+    )
+    ignored = [(entity.title, f"`{key.name}`", f"{key.doc}.") for entity in ENTITIES for key in entity.keys.ignored]
+    yield _table(("Object", "Key", "Description"), ignored)
 
 
 def commands() -> Iterator[str]:

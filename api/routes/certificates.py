@@ -11,13 +11,14 @@ from lxdnode.api.responses import created, empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.certificates import Certificate, CertificatePut, CertificatesPost
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.auth import logins
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.records import Certificate as Record
 from lxdnode.node.certificates.records import Token
-from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.errors import Forbidden, Invalid, not_found
 from lxdnode.node.http.operation_websockets import new_secret
 from lxdnode.node.members.records import MEMBERS, SERVING
 from lxdnode.node.operations.operations import ownerless_id
@@ -90,7 +91,7 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
         raise Invalid("Tokens can only be issued for client certificates")
     addresses = addresses_of(node.settings.get(ADDRESS))
     if not addresses:
-        raise Invalid(f"Can't issue token when server isn't listening on network: set {ADDRESS}")
+        raise Invalid(with_remedy("Can't issue token when server isn't listening on network", f"Set {ADDRESS}"))
     # The other members come last. They keep the token usable while this member is down.
     addresses += [member.address for _id, member in node.store.view().all(MEMBERS) if member.phase in SERVING]
     await _prepare_restriction(request, body)
@@ -221,7 +222,7 @@ def _find(request: ApiRequest, view: View) -> Certificate:
     prefix = request.arguments["fingerprint"]
     if not request.caller.is_admin:
         if not request.caller.certificate.startswith(prefix):
-            raise certificate_db.not_found(prefix)
+            raise not_found("Certificate", prefix)
         prefix = request.caller.certificate
     return _render(view, *certificate_db.find(view, prefix))
 

@@ -238,7 +238,7 @@ def _system_info() -> SystemInfo:
         buffered_ram=memory.buffers,
         total_swap=swap.total,
         free_swap=swap.free,
-        processes=len(psutil.pids()),
+        processes=min(len(psutil.pids()), 0xFFFF),  # Go clients decode this into 16 bits.
     )
 
 

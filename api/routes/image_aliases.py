@@ -9,7 +9,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import Alias, AliasesPost, AliasPost, AliasPut
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.records import ALIASES, IMAGES, image_group
 from lxdnode.node.images.records import Alias as Record
@@ -47,7 +47,7 @@ async def show_alias(request: ApiRequest) -> Response:
     view = await request.view()
     record = image_db.find_alias(view, _project(request), request.arguments["name"])[1]
     if not request.caller.trusted and not _is_public(view, record):
-        raise NotFound(f"Image alias '{record.name}' not found")
+        raise not_found("Image alias", record.name)
     return sync(_render(record), etag=etag_of(_render(record)))
 
 

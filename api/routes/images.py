@@ -17,6 +17,7 @@ from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import AliasName, Image, ImageExportPost, ImagePut, ImagesPost, UpdateSource
 from lxdnode.api.types.images import Source as Asked
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures, number
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images import db as image_db
@@ -251,7 +252,7 @@ async def _remote(request: ApiRequest, source: Asked) -> Remote:
             raise NodeError("must specify one of alias or fingerprint for init from image")
         return Remote.from_request(source, restricted=restricted)
     if not source.url:
-        raise NodeError("Missing URL: an image source of type url needs source.url")
+        raise NodeError(with_remedy("Missing URL", "An image source of type url needs source.url"))
     options = request.services.downloads.connection_options(restricted=restricted)
     return await remote_url.resolve_url(source.url, options, map(number, host_architectures()), VERSION)
 
@@ -295,12 +296,14 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
 def _check_source(source: Asked) -> None:
     """Validate the container or snapshot name of a publish request, with LXD's error messages."""
     if not source.name:
-        raise NodeError("No source provided: set source.name to the container or snapshot to publish")
+        raise NodeError(with_remedy("No source provided", "Set source.name to the container or snapshot to publish"))
     if source.type == "snapshot":
         if "/" not in source.name:
-            raise NodeError("Not a snapshot: a source of type snapshot needs a name of the form CONTAINER/SNAPSHOT")
+            raise NodeError(
+                with_remedy("Not a snapshot", "A source of type snapshot needs a name of the form CONTAINER/SNAPSHOT")
+            )
     elif "/" in source.name:
-        raise NodeError("This is a snapshot: publish it with a source of type snapshot")
+        raise NodeError(with_remedy("This is a snapshot", "Publish it with a source of type snapshot"))
 
 
 @blueprint.api_route(
@@ -374,7 +377,7 @@ async def export_image(request: ApiRequest) -> Response:
         if request.caller.member is None and (holder := request.services.images.best_source(fingerprint)) is not None:
             return forward(request, holder)
         raise NodeError(
-            "image not available on any online node: start a cluster member that stores it, or import it again"
+            "Image not available on any online node: start a cluster member that stores it, or import it again"
         )
     return await image_transfer.send(fingerprint, files, request.headers.get("range", ""))
 
@@ -388,7 +391,7 @@ async def push_image(request: ApiRequest) -> Response:
         if (holder := request.services.images.best_source(fingerprint)) is not None:
             return forward(request, holder)
         raise NodeError(
-            "image not available on any online node: start a cluster member that stores it, or import it again"
+            "Image not available on any online node: start a cluster member that stores it, or import it again"
         )
     body = await request.json(ImageExportPost)
     options = request.services.downloads.connection_options(body.certificate, restricted=not request.caller.is_admin)

@@ -22,7 +22,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import Upgrade, empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.linux import capabilities
 from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
 from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, file_system_type
@@ -56,7 +56,7 @@ async def stat_file(request: ApiRequest) -> Response:
     try:
         status = await _in_root(request, container, lambda root: root.status(path))
     except (FileNotFoundError, NotADirectoryError):
-        raise NotFound(f"File '{path}' not found") from None
+        raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     return raw(b"", _headers(status), status.size if status.type == "file" else 0)
 
 
@@ -71,7 +71,7 @@ async def read_file(request: ApiRequest) -> Response:
             request, container, lambda root: _read(root, path, is_limited), _open_descriptors
         )
     except (FileNotFoundError, NotADirectoryError):
-        raise NotFound(f"File '{path}' not found") from None
+        raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     headers = _headers(status)
     if isinstance(content, list):
         response = sync(_sanitize_names(content))
@@ -207,7 +207,9 @@ async def write_file(request: ApiRequest) -> Response:
         else:
             raise Invalid(f"Bad file type: {kind}")
     except (FileNotFoundError, NotADirectoryError):
-        raise NotFound(f"Directory '{PurePosixPath('/', path).parent}' does not exist in the container") from None
+        raise NotFound(
+            with_remedy("Not Found", f"Directory '{PurePosixPath('/', path).parent}' does not exist in the container")
+        ) from None
     except IsADirectoryError:
         raise NodeError("Path already exists as a directory") from None
     except OSError as error:
@@ -291,7 +293,7 @@ async def delete_file(request: ApiRequest) -> Response:
     try:
         await _in_root(request, container, lambda root: root.delete(path))
     except (FileNotFoundError, NotADirectoryError):
-        raise NotFound(f"File '{path}' not found") from None
+        raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     check_write_persists(request.node, request.services.containers.runner, container)
     return empty()
 
@@ -337,7 +339,7 @@ async def _in_root(
 def _path(request: ApiRequest) -> str:
     path = request.query.get("path", "")
     if not path:
-        raise Invalid("missing path argument: add ?path=PATH to the URL")
+        raise Invalid(with_remedy("Missing path argument", "Add ?path=PATH to the URL"))
     if "\0" in path:
         raise Invalid("The file path contains a NUL byte")
     return path

@@ -14,6 +14,7 @@ from lxdnode.api.responses import empty, etag_of, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.metadata import MetadataPut
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.metadata import Metadata, decode, encode
 from lxdnode.node.errors import Invalid, NotFound
@@ -74,7 +75,7 @@ async def read_templates(request: ApiRequest) -> Response:
         return sync(await trio.to_thread.run_sync(metadata.list_templates, volume))
     text = await trio.to_thread.run_sync(metadata.read_template, volume, name)
     if text is None:
-        raise NotFound(f"Path '{name}' not found")
+        raise NotFound(f'Template "{name}" not found')
     return raw(text, {"Content-Disposition": f"inline;filename={quote(name)}"}, len(text))
 
 
@@ -98,7 +99,7 @@ async def delete_template(request: ApiRequest) -> Response:
     name = _name(request)
     if name not in await trio.to_thread.run_sync(metadata.list_templates, volume):
         metadata.check_template(name)
-        raise NotFound(f"Path '{name}' not found")
+        raise NotFound(f'Template "{name}" not found')
     return await _change(request, container, partial(metadata.delete_template, volume, name))
 
 
@@ -116,7 +117,7 @@ async def _write(request: ApiRequest, *, new: bool) -> Response:
 def _name(request: ApiRequest) -> str:
     name = request.query.get("path", "")
     if not name:
-        raise Invalid("missing path argument: add ?path=PATH to the URL")
+        raise Invalid(with_remedy("missing path argument", "Add ?path=PATH to the URL"))
     return name
 
 

@@ -163,7 +163,7 @@ def _check_migration(container: str, body: SnapshotPost) -> None:
         raise Invalid("A new name for the container must be provided")
     if body.live and body.name != container:
         raise Invalid(
-            f'Copying stateful containers requires that source "{container}" and target "{body.name}" name be identical'
+            f'Copying stateful instances requires that source "{container}" and target "{body.name}" name be identical'
         )
 
 

@@ -15,7 +15,7 @@ from lxdnode.api.responses import operation, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import InstancesPut, State, StatePut
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import states
@@ -130,7 +130,7 @@ async def change_all_states(request: ApiRequest) -> Response:
 
 def _action(body: StatePut) -> _Action:
     if body.action not in _ACTIONS:
-        raise Invalid(f"unknown action {body.action}")
+        raise Invalid(f"Unknown action: '{body.action}'")
     return _ACTIONS[body.action]
 
 
@@ -179,7 +179,8 @@ async def _delegate(request: ApiRequest, member: int, body: InstancesPut) -> Non
         if started.status == 501:
             return "its version of lxd-node cannot change all instances at once: upgrade it, or name the instances"
         url = f"/1.0/operations/{started.metadata()['id']}/wait"
-        return str((await peers.request(member, "GET", url, headers=headers)).metadata()["err"])
+        done = (await peers.request(member, "GET", url, headers=headers)).metadata()
+        return with_remedy(done["err"], done.get("remedy", ""))
 
     error = await run_until(exchange, partial(peers.wait_offline, member))
     if error is None:

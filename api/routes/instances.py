@@ -26,6 +26,7 @@ from lxdnode.api.types.instances import (
     Source,
 )
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.images.records import Remote
@@ -137,7 +138,6 @@ async def create_container(request: ApiRequest) -> Response:
     if body.type not in ("", "container"):
         raise Invalid('Invalid instance type: lxd-node supports only "container"')
     if body.name:
-        validation.reject_snapshot_name(body.name)
         validation.check_name(body.name)
     view = await request.view()
     member = creation.member_for(
@@ -335,7 +335,7 @@ async def patch_container(request: ApiRequest) -> Response:
     request.check_etag(_etag(container))
     body = await request.json(ContainerPut)
     if body.restore:
-        raise Invalid("Can't call PATCH in restore mode. Use PUT to restore a snapshot")
+        raise Invalid(with_remedy("Can't call PATCH in restore mode", "Use PUT to restore a snapshot"))
     await request.node.operations.run_synchronous(
         lambda: _update(request, container.id, lambda old: _merged(old, body))
     )
@@ -396,7 +396,7 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
             live=live,
             allow_inconsistent=body.allow_inconsistent,
         )
-    validation.check_name_in_project(container.project, body.name)
+    validation.check_name(body.name)
     name_reservations.check_free(request.node.store.view(), qualify(container.project, body.name), container.id)
     return start_operation(
         request,
@@ -438,7 +438,7 @@ def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost)
 
 def _check_new_name(view: View, container: Expanded, project: str, name: str) -> None:
     if (project, name) != (container.project, container.name):
-        validation.check_name_in_project(project, name)
+        validation.check_name(name)
         name_reservations.check_free(view, qualify(project, name), container.id)
 
 
@@ -474,7 +474,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
     if target == request.node.member:
         raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
-        raise Invalid("Target node is offline: start that cluster member, or choose another target")
+        raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
     own = request.services.containers
     is_running = container.status.state != STOPPED
     if is_running and live and not own.runner.checkpoints.is_available():

@@ -26,7 +26,7 @@ from lxdnode.api.types.networks import (
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import interfaces
 from lxdnode.node.cluster_resources import db as definition_db
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import NETWORKS, find_network
@@ -104,7 +104,7 @@ async def show_network(request: ApiRequest) -> Response:
         record = view.get_by_name(NETWORKS, name)[1]
         etag = _etag(request, view, record, target) if request.caller.is_admin else None
         return sync(_managed(request, view, record, target, used), etag=etag)
-    unmanaged = _unmanaged(view, await _interface(name, f"Network '{name}' not found"), used)
+    unmanaged = _unmanaged(view, await _interface(name, "Network not found"), used)
     return sync(unmanaged, etag=etag_of([unmanaged.name, False, unmanaged.type, "", {}]))
 
 
@@ -140,6 +140,8 @@ async def patch_network(request: ApiRequest) -> Response:
 async def rename_network(request: ApiRequest) -> Response:
     """Rename a network. This is possible only on a server with a single member."""
     body = await request.json(NetworkPost)
+    if not body.name:
+        raise Invalid("New network name not provided")
     await request.services.networks.rename(_name(request), body.name, request.caller.author)
     return created(_url(body.name))
 
@@ -188,7 +190,7 @@ async def show_state(request: ApiRequest) -> Response:
     name = _name(request)
     if (record := find_network(request.node.store.view(), name)) and record.type != "bridge":
         name = record.config_for(request.node.member).get("parent", "")
-    interface = await _interface(name, f"Interface '{name}' not found")
+    interface = await _interface(name, f'Network interface "{name}" not found')
     addresses = [
         Address(address.family, address.address, address.netmask, address.scope) for address in interface.addresses
     ]
@@ -213,7 +215,7 @@ def _name(request: ApiRequest) -> str:
     """Return the name of the network in the URL, or raise NotFound if it is hidden from the request."""
     view, name = request.node.store.view(), request.arguments["name"]
     if not _is_visible(request, view, name):
-        raise NotFound(f"Network '{name}' not found")
+        raise not_found("Network", name)
     return name
 
 

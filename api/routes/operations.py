@@ -14,6 +14,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
@@ -132,9 +133,9 @@ async def connect_operation(request: ApiRequest) -> None:
     except NotFound:
         raise NotFound if secret else Invalid(NO_SECRET) from None
     if operation.kind != "websocket":
-        raise NodeError("Only websocket operations can be connected: this operation has no websockets")
+        raise NodeError(with_remedy("Only websocket operations can be connected", "This operation has no websockets"))
     if operation.status != RUNNING or operation.sockets is None:
-        raise NodeError("Only running operations can be connected: this operation has ended")
+        raise NodeError(with_remedy("Only running operations can be connected", "This operation has ended"))
     name = operation.sockets.check(secret)
     operation.sockets.count_use(name)
     if operation.caller:  # The secret is valid only while the operation's creator is trusted.

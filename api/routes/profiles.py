@@ -11,7 +11,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import NotFound, error_context
 from lxdnode.node.instances import cloud_init
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
@@ -57,7 +57,8 @@ async def create_profile(request: ApiRequest) -> Response:
 async def show_profile(request: ApiRequest) -> Response:
     """Get a profile and its ETag."""
     view = await request.view()
-    id, record = view.get_by_name(PROFILES, request.arguments["name"], _project(request))
+    with error_context("Fetch profile"):
+        id, record = view.get_by_name(PROFILES, request.arguments["name"], _project(request))
     return sync(_render(request, view, id, record), etag=_etag(record))
 
 
@@ -137,7 +138,7 @@ def _find(view: View, project: str, name: str) -> Record:
     try:
         _id, record = view.get_by_name(PROFILES, name, project)
     except NotFound:
-        raise NotFound(f"Failed to retrieve profile='{name}': not found") from None
+        raise NotFound(f'Failed to retrieve profile "{name}": Profile not found') from None
     return record
 
 

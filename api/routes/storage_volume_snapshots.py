@@ -14,7 +14,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_volume
 from lxdnode.api.routes.storage_volumes import find, locate, url
 from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPost, VolumeSnapshotPut, VolumeSnapshotsPost
-from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.errors import Invalid, not_found
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
 from lxdnode.node.instances.snapshots import db as container_db
 from lxdnode.node.operations.operations import Operation
@@ -69,7 +69,7 @@ async def show_volume_snapshot(request: ApiRequest) -> Response:
     for snapshot in _all(request, view):
         if snapshot.name == name:
             return sync(_render(name, snapshot, find(request, view).content_type), etag=_etag(snapshot))
-    raise NotFound(f"Snapshot '{name}' of volume '{request.arguments['name']}' not found")
+    raise not_found("Storage pool volume", f"{request.arguments['name']}/{name}")
 
 
 @blueprint.api_route(

@@ -24,8 +24,9 @@ from lxdnode.api.types.storage import (
     VolumeUsage,
 )
 from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, NotImplementedHere
+from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, NotImplementedHere, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
@@ -135,7 +136,7 @@ async def create_volume(request: ApiRequest) -> Response:
     volumes_db.check_new(request.arguments.get("type", body.type), body.name)
     fresh = _new_record(body, request.project_for(VOLUMES_FEATURE), request.node.member)
     if body.source.type not in ("", "copy", "migration"):
-        raise Invalid(f"unknown source type {body.source.type}")
+        raise Invalid(f"Unknown source type {body.source.type}")
     if body.source.type != "migration" and not body.source.name:
         await request.node.operations.run_synchronous(
             partial(request.services.storage.volumes.create, pool, fresh, request.caller.author)
@@ -146,7 +147,7 @@ async def create_volume(request: ApiRequest) -> Response:
     if body.source.type != "migration":
         return operation(_copy(request, body.source, target))
     if body.source.mode not in ("pull", "push"):
-        raise NotImplementedHere(f"Mode '{body.source.mode}' not implemented")
+        raise NotImplementedHere(f'Mode "{body.source.mode}" not implemented')
     return receive_volume(request, body.source, target)
 
 
@@ -299,7 +300,7 @@ async def rename_volume(request: ApiRequest) -> Response:
     body = await request.json(VolumePost)
     request.require_feature(VOLUMES_FEATURE, body.project)
     if request.arguments["type"] != "custom":
-        raise Invalid(f"Renaming storage volumes of type {request.arguments['type']} is not allowed")
+        raise Invalid(f'Renaming storage volumes of type "{request.arguments["type"]}" is not allowed')
     pool = request.arguments["pool"]
     view = await request.view()
     member, id = locate(request, view, or_snapshot=body.migration)
@@ -308,7 +309,7 @@ async def rename_volume(request: ApiRequest) -> Response:
         return forward(request, member)
     if body.migration:
         if not body.name:
-            raise Invalid('No name provided: set "name" in the request body')
+            raise Invalid(with_remedy("No name provided", 'Set "name" in the request body'))
         name = find(request, view).name
         source = request.services.storage.copies.source(pool, project, name, body.volume_only)
         return await send_volume(request, pool, name, source, body.target)
@@ -362,7 +363,7 @@ async def delete_volume(request: ApiRequest) -> Response:
     """Delete an unused custom volume, or an image volume, which is recreated on demand."""
     kind = volumes_db.check_type(request.arguments["type"])
     if kind == "container":
-        raise Invalid(f'storage volumes of type "{kind}" cannot be deleted with the storage api')
+        raise Invalid(f'Storage volumes of type "{kind}" cannot be deleted with the storage API')
     view = await request.view()
     member, id = locate(request, view)
     if member != request.node.member:
@@ -441,7 +442,7 @@ def locate(request: ApiRequest, view: View, *, or_snapshot: bool = False, backup
     if (target := request.target(view)) is not None:
         holders = {member: id for member, id in holders.items() if member == target}
     if not holders:
-        raise NotFound(f"Volume '{name}' not found")
+        raise not_found("Storage pool volume", name)
     if backup:
         holders = {member: id for member, id in holders.items() if volume_backups_db.has(view, id, backup)} or holders
     if len(holders) > 1:
@@ -464,7 +465,7 @@ def find(request: ApiRequest, view: View) -> Record:
     for volume in candidates:
         if volume.name == name and _is_visible(request, view, volume):
             return volume
-    raise NotFound(f"Volume '{name}' not found")
+    raise not_found("Storage pool volume", name)
 
 
 def _is_visible(request: ApiRequest, view: View, volume: Record) -> bool:

@@ -139,7 +139,7 @@ class TlsListener:
         """Listen on exactly the given addresses, without interrupting those that are unchanged.
 
         Raises:
-            NodeError: An address cannot be bound. The previous addresses are restored.
+            Invalid: An address cannot be bound. The previous addresses are restored.
         """
         before = self.addresses
         # Close first: a wildcard and a specific address cannot share a port.
@@ -150,7 +150,7 @@ class TlsListener:
             self.close(self.addresses - before)
             await self._open_again(before)
             reason = (error.strerror if isinstance(error, OSError) else None) or error
-            raise NodeError(f"cannot listen on https socket: {reason}") from error
+            raise Invalid(f"cannot listen on https socket: {reason}") from error
 
     def close(self, addresses: Collection[str]) -> None:
         """Stop accepting on the given addresses, leaving existing connections open."""

@@ -11,6 +11,9 @@ from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.linux.idmap import IdMap
 
+UNKNOWN_OPTION = 'Invalid device option "{key}"'
+INVALID_OPTION = 'Invalid value for device option "{key}": {error}'
+
 Device = Mapping[str, str]
 Part = device_parts.Part | Forward
 """One element that a device contributes to a container: an LXC configuration item or a proxy process."""
@@ -117,6 +120,7 @@ class DeviceType:
         unused: Returns the configured keys that are valid for the type but have no effect on this device.
         fixed_keys: Returns the keys that are declared live, but cannot be updated in place on this device.
         unsupported: Keys of features that are not implemented, as for `Table`.
+        ignored: Keys that are accepted without effect, as for `Table`.
     """
 
     name: str
@@ -131,14 +135,17 @@ class DeviceType:
     unused: Callable[[Device], list[str]] = all_keys_used
     fixed_keys: Callable[[Device], Collection[str]] = no_fixed_keys
     unsupported: Mapping[str, str] = field(default_factory=dict)
+    ignored: tuple[Key, ...] = ()
 
     @cached_property
     def table(self) -> Table:
         """The configuration keys of this device type, including `type`."""
         return Table(
-            f"Invalid device configuration key for {self.name}: {{key}}",
+            UNKNOWN_OPTION,
             (Key("type", doc="The device type"), Key("user.*", live=True, doc="Free text"), *self.keys),
             self.unsupported,
+            ignored=self.ignored,
+            invalid=INVALID_OPTION,
         )
 
     def is_live(self, name: str) -> bool:

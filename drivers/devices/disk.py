@@ -5,12 +5,12 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from lxdnode.drivers.config import Key, boolean, is_false, is_true, parse_integer, parse_size, size
+from lxdnode.drivers.config import Key, boolean, is_false, is_true, only_for, only_off, parse_integer, parse_size, size
 from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.unix import cgroup_rules
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.lxc import mounts
 from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
@@ -28,19 +28,17 @@ def is_root(device: Device) -> bool:
 def propagation(value: str) -> None:
     """Validate a mount propagation mode."""
     if value and value not in _PROPAGATION:
-        raise ValueError(f"Invalid propagation mode '{value}'")
+        raise ValueError(f'Invalid propagation mode "{value}"')
 
 
 def _check(device: Device) -> None:
     path, source, pool = (device.get(name, "") for name in ("path", "source", "pool"))
-    if not path:
-        raise ValueError('Disk entry is missing the required "path" property.')
-    if path != "/" and not source:
-        raise ValueError('Disk entry is missing the required "source" property.')
+    if not path or (path != "/" and not source):
+        raise ValueError('Disk entry is missing the required "source" or "path" property')
     if path == "/" and source:
-        raise ValueError('Root disk entry may not have a "source" property set.')
+        raise ValueError('Root disk entry may not have a "source" property set')
     if path != "/" and device.get("size"):
-        raise ValueError("Only the root disk may have a size quota.")
+        raise ValueError("Only the root disk may have a size quota")
     if device.get("recursive") and (path == "/" or pool):
         raise ValueError(_RECURSIVE)
     if pool and path != "/":
@@ -67,12 +65,12 @@ def _check_on_host(device: Device, pools: Path | None) -> None:
 
 def _check_volume(source: str) -> None:
     if source.startswith("/"):
-        raise ValueError("Storage volumes cannot be specified as absolute paths.")
+        raise ValueError("Storage volumes cannot be specified as absolute paths")
     prefix, slash, _ = source.partition("/")
     if slash and prefix in ("container", "image"):
-        raise ValueError(f"Using {prefix} storage volumes is not supported.")
+        raise ValueError(f"Using {prefix} storage volumes is not supported")
     if slash and prefix != "custom":
-        raise ValueError(f'Unknown storage type prefix "{prefix}" found.')
+        raise ValueError(f'Unknown storage type prefix "{prefix}" found')
 
 
 def _start(context: DeviceContext) -> list[Part]:
@@ -84,17 +82,19 @@ def _start(context: DeviceContext) -> list[Part]:
     if not source_path.exists(source, context.pools):
         if is_true(disk.get("optional")) or is_false(disk.get("required")):
             return []
-        raise DriverError(f"Missing source '{disk['source']}' for disk '{context.name}'")
+        raise InvalidSetting(f'Missing source path "{disk["source"]}" for disk "{context.name}"')
     if context.beneath and (is_true(disk.get("shift")) or disk.get(_RAW_OPTIONS)):
         # Container root could create setuid programs of host root, or name other host paths in an option.
         key = _RAW_OPTIONS if disk.get(_RAW_OPTIONS) else "shift"
-        raise DriverError(f'The "{key}" property cannot be used with a restricted source path')
+        raise InvalidSetting(f'The "{key}" property cannot be used with a restricted source path')
     if disk.get(_RAW_OPTIONS) and (source_path.split_pool_path(source, context.pools) or not source.is_block_device()):
-        raise DriverError(f'Cannot apply "{_RAW_OPTIONS}" to disk "{context.name}": its source is not a block device')
+        raise InvalidSetting(
+            f'Cannot apply "{_RAW_OPTIONS}" to disk "{context.name}": its source is not a block device'
+        )
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
     nodes, source = cgroup_rules(_walk_dev(source)), _prepare_source(context, source, recursive, read_only)
     if recursive and not source.is_dir():
-        raise DriverError(_RECURSIVE)
+        raise InvalidSetting(_RECURSIVE)
     shift = bool(context.idmap) and is_true(disk.get("shift"))
     if shift and not idmap.supports_idmapped_mount(source):
         raise DriverError(
@@ -228,4 +228,9 @@ DISK = DeviceType(
     validate_on_host=_check_on_host,
     unused=_unused,
     unsupported={"ceph.*": "Using Ceph as the source of a disk"},
+    ignored=(
+        only_off("Attaching the volume of a virtual machine", "source.type", off="custom"),
+        *only_for("`ceph:` and `cephfs:` sources", "ceph.cluster_name", "ceph.user_name"),
+        *only_for("virtual machines", "io.threads"),
+    ),
 )

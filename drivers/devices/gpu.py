@@ -9,7 +9,7 @@ from pathlib import Path
 from lxdnode.drivers.config import Key, one_of
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.unix import OWNER_KEYS, cgroup_rules, pass_host_device
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 
 _PCI_DEVICES = Path("/sys/bus/pci/devices")
 _NVIDIA, _NVIDIA_CARDS = "10de", Path("/proc/driver/nvidia/gpus")
@@ -55,7 +55,7 @@ def _check(device: Device) -> None:
 def _start(context: DeviceContext) -> list[Part]:
     cards = [card for card in _list_gpus() if card.matches(context.entry)]
     if not cards:
-        raise DriverError(
+        raise InvalidSetting(
             "Failed to detect requested GPU device: no GPU on this host matches its id, pci, vendorid and productid"
         )
     nodes = [node for card in cards for node in card.nodes]

@@ -9,7 +9,7 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.nic import hotplug, sriov
 from lxdnode.drivers.devices.unix import pass_host_device
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux import netlink
 
 _INTERFACES, _NODES = Path("/sys/class/net"), Path("/dev/infiniband")
@@ -33,9 +33,9 @@ def _start(context: DeviceContext) -> list[Part]:
     """Allocate the InfiniBand interface, set its address, and return it with its device nodes."""
     parent = context.entry["parent"]
     if not hotplug.exists(parent):
-        raise DriverError(f"Missing parent '{parent}' for nic '{context.name}'")
+        raise InvalidSetting(f"Missing parent '{parent}' for nic '{context.name}'")
     if not (_INTERFACES / parent / "device/infiniband").exists():
-        raise DriverError(f'Specified infiniband device "{parent}" not found')
+        raise InvalidSetting(f'Specified infiniband device "{parent}" not found')
     if context.entry["nictype"] == "sriov":
         _function, interface = sriov.allocate_vf(context, parent, may_enable=False)
     else:

@@ -11,11 +11,12 @@ from lxdnode.drivers.devices.disk import DISK, is_root
 from lxdnode.drivers.devices.gpu import GPU
 from lxdnode.drivers.devices.infiniband import INFINIBAND
 from lxdnode.drivers.devices.nic.device import NIC
-from lxdnode.drivers.devices.nic.keys import check_gateways, expand_network
+from lxdnode.drivers.devices.nic.keys import NIC_TYPES, check_gateways, expand_network
 from lxdnode.drivers.devices.proxy.device import PROXY, nat_target, with_nat_target
 from lxdnode.drivers.devices.unix import UNIX_BLOCK, UNIX_CHAR
 from lxdnode.drivers.devices.unix_hotplug import UNIX_HOTPLUG
 from lxdnode.drivers.devices.usb import USB
+from lxdnode.drivers.errors import with_remedy
 
 NONE = DeviceType("none", (), no_validation, lambda context: [])
 """The `none` device type, which masks a profile's device of the same name."""
@@ -41,31 +42,50 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
     """
     paths: set[str] = set()
     for name in sorted(devices):
-        _check_name(name)
         device = devices[name]
-        kind = device.get("type", "")
-        if not kind:
-            raise ValueError(f"Missing device type for device '{name}'")
-        if kind in _UNSUPPORTED_TYPES:
-            raise ValueError(f"Invalid device type for device '{name}': {kind} devices are not supported")
-        if kind not in DEVICE_TYPES:
-            raise ValueError(f"Invalid device type for device '{name}'")
-        DEVICE_TYPES[kind].table.validate(device)
-        DEVICE_TYPES[kind].validate(device)
-        for key in DEVICE_TYPES[kind].unused(device):
-            raise ValueError(
-                f'Device validation failed for "{name}": "{key}" has no effect on this type of {kind}. Remove the key'
-            )
-        if expanded:
-            DEVICE_TYPES[kind].validate_on_host(device, pools)
-        if kind == "disk" and not expanded:
-            if device["path"] in paths:
-                raise ValueError(f"More than one disk device uses the same path: {device['path']}.")
-            paths.add(device["path"])
+        try:
+            kind = _validate_device(name, device)
+            if expanded:
+                kind.validate_on_host(device, pools)
+            elif kind is DISK:
+                if device["path"] in paths:
+                    raise ValueError(f'More than one disk device uses the same path "{device["path"]}"')
+                paths.add(device["path"])
+        except ValueError as error:
+            raise ValueError(f'Device validation failed for "{name}": {error}') from None
     if expanded:
         root_disk(devices)
         _check_targets(devices)
         check_gateways(devices)
+
+
+def _validate_device(name: str, device: Device) -> DeviceType:
+    """Validate one device by itself, and return its type."""
+    _check_name(name)
+    if problem := _type_error(device):
+        raise ValueError(f'Failed loading device "{name}": {problem}')
+    kind = DEVICE_TYPES[device["type"]]
+    kind.table.validate(device)
+    kind.validate(device)
+    for key in kind.unused(device):
+        raise ValueError(f'"{key}" has no effect on this type of {kind.name}. Remove the key')
+    return kind
+
+
+def _type_error(device: Device) -> str:
+    """Return an error message if a device's `type` or `nictype` is missing or unknown, otherwise ""."""
+    kind = device.get("type", "")
+    if not kind:
+        return "Missing device type in config"
+    if kind in _UNSUPPORTED_TYPES:
+        return f"Unsupported device type: {kind} devices are not supported"
+    if kind not in DEVICE_TYPES:
+        return with_remedy("Unsupported device type", f"Use one of {', '.join(DEVICE_TYPES)}")
+    if kind == "nic" and device.get("nictype") == "ovn":
+        return "Unsupported device type: OVN is not supported"
+    if kind == "nic" and expand_network(device).get("nictype") not in NIC_TYPES:
+        return with_remedy("Unsupported device type", f"Set network, or set nictype to one of {', '.join(NIC_TYPES)}")
+    return ""
 
 
 def with_nat_targets(devices: Mapping[str, Device]) -> dict[str, Device]:
@@ -105,7 +125,7 @@ def _check_name(name: str) -> None:
             "can only contain 1 to 63 alphanumeric, forward slash, hyphen, colon, underscore and full stop characters"
         )
     if problem:
-        raise ValueError(f'Device validation failed for "{name}": Name {problem}')
+        raise ValueError(f"Name {problem}")
 
 
 def without_kept_keys(devices: Mapping[str, Device], previous: Mapping[str, Device]) -> dict[str, Device]:
@@ -128,7 +148,8 @@ def _unsupported(device: Device) -> set[tuple[str, str]]:
     if kind is None:
         return set()
     unused = kind.unused(device)
-    return {(key, value) for key, value in device.items() if key in unused or kind.table.find(key) is None}
+    known = kind.table.known(device)
+    return {(key, value) for key, value in device.items() if key in unused or key not in known}
 
 
 def root_disk(devices: Mapping[str, Device]) -> tuple[str, Device]:
@@ -140,8 +161,11 @@ def root_disk(devices: Mapping[str, Device]) -> tuple[str, Device]:
     roots = [(name, device) for name, device in devices.items() if is_root(device)]
     if not roots:
         raise ValueError(
-            "No root device could be found. Add a disk device with path=/ and a pool to the container or its profile"
+            with_remedy(
+                "No root device could be found",
+                "Add a disk device with path=/ and a pool to the container or its profile",
+            )
         )
     if len(roots) > 1:
-        raise ValueError("More than one root device found. Only one disk device can have path=/")
+        raise ValueError(with_remedy("More than one root device found", "Only one disk device can have path=/"))
     return roots[0]

@@ -15,7 +15,7 @@ from lxdnode.drivers.config import Key, boolean, is_false
 from lxdnode.drivers.device_parts import Access, Mount
 from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.idmap import to_host
 
 OWNER_KEYS = (
@@ -34,7 +34,7 @@ def _source(device: Device) -> Path:
 def _check(device: Device) -> None:
     path = device.get("path") or device.get("source", "")
     if not path:
-        raise ValueError('Unix device entry is missing the required "source" or "path" property.')
+        raise ValueError('Unix device entry is missing the required "source" or "path" property')
     if bool(device.get("major")) != bool(device.get("minor")):
         raise ValueError(f"Both major and minor must be supplied for device: {path}")
 
@@ -87,11 +87,11 @@ def _check_on_host(device: Device, pools: Path | None) -> None:
     if is_false(device.get("required")):
         return
     if not source.exists():
-        raise ValueError("The device path doesn't exist on the host and major/minor wasn't specified.")
+        raise ValueError("The device path doesn't exist on the host and major/minor wasn't specified")
     mode = source.stat().st_mode
     for type, (_, _, type_name) in _KINDS.items():
         if type != device["type"] and stat.S_IFMT(mode) == _KINDS[type][0]:
-            raise ValueError(f"Path specified for {device['type']} device is a {type_name} device.")
+            raise ValueError(f"Path specified for {device['type']} device is a {type_name} device")
 
 
 def pass_host_device(context: DeviceContext, node: Path, *, hotplug: bool = False) -> list[Part]:
@@ -107,7 +107,7 @@ def pass_host_device(context: DeviceContext, node: Path, *, hotplug: bool = Fals
     try:
         mode = node.stat().st_mode
     except OSError:
-        raise DriverError(f"Missing source '{node}' for device '{context.name}'") from None
+        raise InvalidSetting(f"Missing source '{node}' for device '{context.name}'") from None
     kind = "unix-block" if stat.S_ISBLK(mode) else "unix-char"
     return start(replace(context, entry={"type": kind, "path": str(node), "mode": f"{mode & 0o777:04o}", **given}))
 
@@ -163,16 +163,16 @@ def _numbers(context: DeviceContext, kind: int, type_name: str) -> tuple[int, in
     try:
         stat_result = source.stat()
     except OSError:
-        raise DriverError(f"Missing source '{source}' for device '{context.name}'") from None
+        raise InvalidSetting(f"Missing source '{source}' for device '{context.name}'") from None
     if stat.S_IFMT(stat_result.st_mode) != kind:
-        raise DriverError(f"Source '{source}' of device '{context.name}' is not a {type_name} device")
+        raise InvalidSetting(f"Source '{source}' of device '{context.name}' is not a {type_name} device")
     return os.major(stat_result.st_rdev), os.minor(stat_result.st_rdev), stat_result.st_ino
 
 
 def _integer(device: Device, key: str, path: str) -> int:
     value = device.get(key) or "0"
     if not re.fullmatch(r"[0-9]{1,10}", value) or int(value) > _LARGEST_NUMBER:
-        raise DriverError(f"Bad {key} {value} in device {path}")
+        raise InvalidSetting(f"Bad {key} {value} in device {path}")
     return int(value)
 
 
@@ -183,7 +183,7 @@ def parse_mode(value: str, path: str) -> int:
         DriverError: The value is not a valid mode.
     """
     if not re.fullmatch(r"0*[0-7]{1,4}", value):
-        raise DriverError(f"Bad mode {value} in device {path}")
+        raise InvalidSetting(f"Bad mode {value} in device {path}")
     return int(value, 8)
 
 

@@ -6,10 +6,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from lxdnode.drivers.config import Key, boolean, is_true
+from lxdnode.drivers.config import Key, boolean, is_true, only_off
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.unix import OWNER_KEYS, pass_host_device
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 
 _DATABASE = Path("/run/udev/data")
 """udev's database. Once udev has processed a device node, it has a file here such as `c188:0` or `b8:16`."""
@@ -18,7 +18,7 @@ _SYSFS = {"c": Path("/sys/dev/char"), "b": Path("/sys/dev/block")}
 
 def _device_id(value: str) -> None:
     if value and not re.fullmatch("[0-9a-f]{4}", value):
-        raise ValueError("Invalid value, must be 4 lower case hex characters")
+        raise ValueError("Invalid value, must be four lower case hex characters")
 
 
 def _check(device: Device) -> None:
@@ -33,7 +33,9 @@ def _start(context: DeviceContext) -> list[Part]:
         with suppress(DriverError):  # It has just been unplugged.
             parts += pass_host_device(replace(context, entry={"mode": "0660", **context.entry}), node, hotplug=True)
     if not parts and is_true(context.entry.get("required")) and not context.is_attached:
-        raise DriverError(f'Required Unix Hotplug device not found: no host device matches the IDs of "{context.name}"')
+        raise InvalidSetting(
+            f'Required Unix Hotplug device not found: no host device matches the IDs of "{context.name}"'
+        )
     return parts
 
 
@@ -75,4 +77,12 @@ _KEYS = (
     *OWNER_KEYS,
     Key("required", boolean, "false", doc="Whether a matching device must exist when the container starts"),
 )
-UNIX_HOTPLUG = DeviceType("unix-hotplug", _KEYS, _check, _start, watched=_watched, matches_many=True)
+UNIX_HOTPLUG = DeviceType(
+    "unix-hotplug",
+    _KEYS,
+    _check,
+    _start,
+    watched=_watched,
+    matches_many=True,
+    ignored=(only_off("Inheriting the owner", "ownership.inherit"),),
+)

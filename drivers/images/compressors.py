@@ -14,7 +14,17 @@ PROGRAMS = ("bzip2", "gzip", "lzma", "pigz", "pzstd", "xz", "zstd")
 SQUASHFS = "squashfs"
 _TAR2SQFS = ("tar2sqfs", "--quiet", "--force", "--compressor", "xz", "/proc/self/fd/1")
 """Converts a tarball to squashfs. Its stdout must be a regular file."""
-_OPTION = re.compile(r"--?[A-Za-z0-9][A-Za-z0-9=-]*")
+_OPTION = re.compile(r"--?[A-Za-z0-9][A-Za-z0-9=,%-]*")
+_XZ_OPTIONS = ("-T", "--threads", "-M", "--memlimit", "--memlimit-compress", "--block-size", "-C", "--check")
+_TAKES_VALUE = {
+    "lzma": _XZ_OPTIONS,
+    "pigz": ("-p", "--processes", "-b", "--blocksize"),
+    "pzstd": ("-p", "--processes"),
+    "xz": _XZ_OPTIONS,
+    "zstd": ("--threads", "--block-size"),
+}
+"""The options whose value may be a separate word. After any other, the word would be the name of a file."""
+_VALUE = re.compile(r"[A-Za-z0-9]+%?")
 
 
 def check(name: str) -> None:
@@ -28,10 +38,21 @@ def check(name: str) -> None:
         if shutil.which(_TAR2SQFS[0], path=sandbox.PATH) is None:
             raise ValueError('exec: "tar2sqfs": executable file not found in $PATH: install squashfs-tools-ng')
         return
-    if program != "none" and ("/" in program or shutil.which(program, path=sandbox.PATH) is None):
-        raise ValueError(f'exec: "{program}": executable file not found in $PATH')
-    if program not in ("none", *PROGRAMS) or not all(map(_OPTION.fullmatch, options)):
+    if program not in ("none", *PROGRAMS) or not _are_options(program, options):
         raise ValueError(f'Invalid compression algorithm "{name}"')
+    if program != "none" and shutil.which(program, path=sandbox.PATH) is None:
+        raise ValueError(f'exec: "{program}": executable file not found in $PATH')
+
+
+def _are_options(program: str, words: list[str]) -> bool:
+    """Return whether all words are options or their values. tar passes them to a shell, so none needs quoting."""
+    remaining = iter(words)
+    for word in remaining:
+        if not _OPTION.fullmatch(word):
+            return False
+        if word in _TAKES_VALUE.get(program, ()) and not _VALUE.fullmatch(next(remaining, "")):
+            return False
+    return True
 
 
 def command(name: str) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ import trio
 import yaml
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.errors import DriverError, format_os_error
+from lxdnode.drivers.errors import DriverError, format_os_error, with_remedy
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError, check_time, to_bytes, to_string
@@ -112,6 +112,8 @@ async def _search(archive: Path, kind: Format) -> bytes:
             await _extract(archive, kind, f"./{NAME}", out)  # The name that `tar -C DIR -cf IMAGE .` produces.
         return os.pread(out, MAX_FILE_SIZE, 0)
     except DriverError as error:
+        if "Not found in archive" in str(error):
+            raise DriverError("Metadata tarball is missing metadata.yaml") from None
         raise DriverError(f"Could not extract image metadata.yaml from tar: {error}") from None
     finally:
         os.close(out)
@@ -180,7 +182,7 @@ def parse(text: bytes) -> Metadata:
     except ValueError as error:
         raise DriverError(str(error)) from None
     if metadata.creation_date == 0:
-        raise DriverError("Missing creation date. The image must declare creation_date")
+        raise DriverError(with_remedy("Missing creation date", "The image must declare creation_date"))
     if max(abs(metadata.creation_date), abs(metadata.expiry_date)) >= 1 << 63:
         raise DriverError("A date in metadata.yaml is out of range. Use a Unix timestamp in seconds")
     return msgspec.structs.replace(metadata, architecture=architecture)
@@ -247,7 +249,7 @@ def delete_template(volume: Path, name: str) -> None:
 def check_template(name: str) -> None:
     """Raise `DriverError` if `name` is not a valid template file name."""
     if not name or "/" in name or "\0" in name or name in (".", "..", TEMP_NAME):
-        raise DriverError("Invalid template filename: use a plain file name without slashes")
+        raise DriverError(with_remedy("Invalid template filename", "Use a plain file name without slashes"))
 
 
 @contextmanager

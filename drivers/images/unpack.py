@@ -16,7 +16,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, is_directory
 
@@ -94,7 +94,9 @@ def detect(path: Path) -> Format:
         if known.matches(head):
             return known
     raise DriverError(
-        "Unsupported compression: the image is not a squashfs file or a tar archive in a known compression format"
+        with_remedy(
+            "Unsupported compression", "The image is not a squashfs file or a tar archive in a known compression format"
+        )
     )
 
 

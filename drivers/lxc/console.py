@@ -69,7 +69,7 @@ def _take_master(monitor: Process, proxy: int) -> int:
         masters = {_terminal_of(file): int(file.name) for file in Path(f"/proc/{monitor.pid}/fdinfo").iterdir()}
         others = [master for master in masters if master and master != ours]
         if not others:
-            raise DriverError("Container is not running")
+            raise DriverError("Instance is not running")
         master = monitor.get_fd(masters[min(others)])
     except OSError as error:
         raise DriverError(f"Failed to get the console from the liblxc monitor: {error.strerror}") from None

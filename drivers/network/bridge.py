@@ -14,7 +14,7 @@ from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 
 from lxdnode.drivers.config import is_false, parse_integer, split_list
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.netlink import Interface
 from lxdnode.drivers.network import fan_bpf, openvswitch, ports
 from lxdnode.drivers.network.fan import is_fan
@@ -268,7 +268,7 @@ def _explain_tunnel_conflict(link_name: str) -> Iterator[None]:
         if error.code not in (errno.EADDRINUSE, errno.EEXIST):
             raise
         taken = f"Tunnel {link_name} has the same name, or the same port and ID, as another interface on this host"
-        raise DriverError(f"{taken}. A fan cannot share port {_PORT} with a tunnel: set tunnel.NAME.port") from None
+        raise InvalidSetting(f"{taken}. A fan cannot share port {_PORT} with a tunnel: set tunnel.NAME.port") from None
 
 
 def _tunnel_alias(name: str, options: Mapping[str, Any]) -> str:
@@ -303,7 +303,7 @@ def _tunnel(ipr: IPRoute, config: Mapping[str, str], tunnel: str) -> dict[str, A
         ends = {"gre_local": local, "gre_remote": remote}
         return {"kind": "gretap", **ends} if local and remote else None
     if value("protocol") != "vxlan":
-        raise DriverError(f"tunnel.{tunnel}.protocol is not set: set it to vxlan or gre")
+        raise InvalidSetting(f"tunnel.{tunnel}.protocol is not set: set it to vxlan or gre")
     link: dict[str, Any] = {
         "kind": "vxlan",
         "vxlan_id": parse_integer(value("id")),
@@ -327,7 +327,7 @@ def _default_interface(ipr: IPRoute) -> str:
 def _find_or_fail(ipr: IPRoute, name: str) -> int:
     index = _find(ipr, name)
     if index is None:
-        raise DriverError(f"interface {name} does not exist on this host")
+        raise InvalidSetting(f"interface {name} does not exist on this host")
     return index
 
 
@@ -338,7 +338,7 @@ def _ensure_ports(ipr: IPRoute, name: str, config: Mapping[str, str]) -> None:
         if index is None or ports.is_port_of(ipr, name, port):
             continue
         if any(_is_configured(entry) for entry in ipr.get_addr(index=index)):
-            raise DriverError("Only unconfigured network interfaces can be bridged: remove their IP addresses first")
+            raise InvalidSetting("Only unconfigured network interfaces can be bridged: remove their IP addresses first")
         ports.join(ipr, name, port)
 
 

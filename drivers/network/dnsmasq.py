@@ -1,5 +1,6 @@
 """Run one dnsmasq per managed network as its DHCP and DNS server. The process outlives the daemon."""
 
+import hashlib
 import ipaddress
 import os
 import pwd
@@ -14,7 +15,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, is_true, split_list
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import process
 from lxdnode.drivers.network.addresses import ranges
 from lxdnode.drivers.network.fan import is_fan
@@ -76,6 +77,8 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     except DriverError as error:
         if "is not installed" in str(error):
             raise DriverError("dnsmasq is required for LXD managed bridges. Install the package dnsmasq-base") from None
+        if "bad command line options" in str(error) or f" of {raw}" in str(error):
+            raise InvalidSetting(str(error)) from None
         raise
     _record_session(directory)
 
@@ -274,6 +277,16 @@ def write_hosts(
         proc.signal(signal.SIGHUP)
 
 
+def dns_label(name: str) -> str:
+    """Return the DNS label for a container's qualified name, `PROJECT_NAME`.
+
+    dnsmasq would cut the name at a dot, so that a project could take another's names. Dots therefore become
+    underscores, which neither part contains. A name that is too long ends with a hash, to stay unique.
+    """
+    label = name.replace(".", "_")
+    return label if len(label) <= 63 else f"{label[:46]}_{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+
+
 def write_remote_names(directory: Path, config: Mapping[str, str], names: Iterable[tuple[str, str]]) -> None:
     """Replace the (address, host name) pairs of other members' containers, and make a running dnsmasq reload them.
 
@@ -301,7 +314,7 @@ def host_files(config: Mapping[str, str], hosts: Iterable[StaticLease]) -> dict[
     for host in hosts:
         fields = [host.ipv4] if host.ipv4 else []
         fields += [f"[{host.ipv6}]"] if host.ipv6 else []
-        fields += [host.name] if named else []
+        fields += [dns_label(host.name)] if named else []
         if fields:
             files[host.name] = files.get(host.name, "") + ",".join([host.hwaddr, *fields]) + "\n"
     return files

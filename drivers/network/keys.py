@@ -2,13 +2,16 @@
 
 import re
 from collections.abc import Mapping
+from ipaddress import ip_network
 
 from lxdnode.drivers.config import (
+    Check,
     InvalidKey,
     Key,
     Table,
     address,
     address_of,
+    address_range,
     between,
     boolean,
     host_address,
@@ -18,10 +21,13 @@ from lxdnode.drivers.config import (
     mac_address,
     network_address,
     one_of,
+    only_for,
+    only_off,
     or_keywords,
     parse_integer,
     port,
 )
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import fan as fans
 
 _UNSET = ("", "none")
@@ -44,21 +50,36 @@ def _domain(value: str) -> None:
         raise ValueError(f'Invalid domain name "{value}"')
 
 
+def _route(version: int) -> Check:
+    """Return a validator for the destination of a route: a subnet, whose host bits are ignored, or one address."""
+
+    def check(value: str) -> None:
+        try:
+            subnet = ip_network(value, strict=False)
+        except ValueError:
+            raise ValueError(f"invalid CIDR address: {value}") from None
+        network_address(version)(str(subnet))
+
+    return check
+
+
 def _bridge_hwaddr(value: str) -> None:
     mac_address(value)
     if value and int(value[:2], 16) & 1:
         raise ValueError(f"Invalid MAC address {value}: it is a multicast address")
 
 
-_UNKNOWN_KEY = "Invalid network configuration key: {key}"
+_UNKNOWN_KEY = 'Invalid option for network "{owner}" option "{key}"'
+_INVALID = 'Invalid value for network "{owner}" option "{key}": {error}'
 _UNSUPPORTED = {
     "bgp.*": "BGP",
     "dns.zone.*": "The network zones feature",
-    "gvrp": "GVRP",
-    "ipv*.ovn.ranges": "OVN",
-    "ipv*.routes.anycast": "OVN",
-    "ovn.*": "OVN",
 }
+_GVRP = only_off("GVRP", "gvrp")
+_OVN_RANGES = [
+    *only_for("OVN networks", "ipv4.ovn.ranges", kind=list_of(address_range(4))),
+    *only_for("OVN networks", "ipv6.ovn.ranges", kind=list_of(address_range(6))),
+]
 _COMMON = [
     Key("maas.subnet.ipv4", live=True, doc="MAAS IPv4 subnet for the NICs that name the network."),
     Key("maas.subnet.ipv6", live=True, doc="MAAS IPv6 subnet for the NICs that name the network."),
@@ -76,7 +97,8 @@ NETWORK = Table(
         Key("bridge.hwaddr", _bridge_hwaddr, extension="network_hwaddr", doc=("MAC address of the bridge; chosen by "
         "the kernel if unset.")),
         Key("bridge.mode", one_of("standard", "fan"), default="standard", doc="Bridge operation mode."),
-        Key("bridge.mtu", integer, doc="MTU of the bridge; 1500 by default, or 1400 with a tunnel."),
+        Key("bridge.mtu", between("MTU", 0, 65535),
+            doc="MTU of the bridge; 1500 by default, or 1400 with a tunnel."),
         Key("dns.domain", default="lxd", doc="Domain for DHCP clients and DNS resolution."),
         Key("dns.mode", one_of("dynamic", "managed", "none"), default="managed", doc="DNS registration mode."),
         Key("dns.search", list_of(_domain), extension="network_dns_search",
@@ -89,7 +111,8 @@ NETWORK = Table(
         Key("ipv4.dhcp", boolean, default="true", doc="Whether to allocate addresses with DHCP."),
         Key("ipv4.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="DHCP lease time."),
         Key("ipv4.dhcp.gateway", address, extension="network_dhcp_gateway", doc="Gateway address announced by DHCP."),
-        Key("ipv4.dhcp.ranges", doc="Comma-separated DHCP ranges (FIRST-LAST); all usable addresses by default."),
+        Key("ipv4.dhcp.ranges", list_of(address_range(4)),
+            doc="Comma-separated DHCP ranges (FIRST-LAST); all usable addresses by default."),
         Key("ipv4.firewall", boolean, default="true", extension="network_firewall_filtering",
             doc="Whether to generate firewall filter rules."),
         Key("ipv4.nat", boolean, default="false", doc="Whether to masquerade outbound traffic."),
@@ -97,14 +120,16 @@ NETWORK = Table(
             doc="Source address for NAT, instead of the address of the outgoing interface."),
         Key("ipv4.nat.order", one_of("before", "after"), default="before", extension="network_nat_order",
             doc="Whether the NAT rules come before or after the host's own."),
-        Key("ipv4.routes", extension="network_routes", doc=("Comma-separated additional CIDR subnets to route "
+        Key("ipv4.routes", list_of(_route(4)),
+            extension="network_routes", doc=("Comma-separated additional CIDR subnets to route "
         "to the bridge.")),
         Key("ipv4.routing", boolean, default="true", doc="Whether to route traffic in and out of the bridge."),
         Key("ipv6.address", or_keywords(host_address(6), "none", "auto"), doc=("IPv6 address of the bridge in "
         "CIDR notation.")),
         Key("ipv6.dhcp", boolean, default="true", doc="Whether to offer DHCPv6 in addition to router advertisements."),
         Key("ipv6.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="DHCP lease time."),
-        Key("ipv6.dhcp.ranges", doc="Comma-separated DHCP ranges (FIRST-LAST), used with ipv6.dhcp.stateful."),
+        Key("ipv6.dhcp.ranges", list_of(address_range(6)),
+            doc="Comma-separated DHCP ranges (FIRST-LAST), used with ipv6.dhcp.stateful."),
         Key("ipv6.dhcp.stateful", boolean, default="false", doc=("Whether to allocate addresses with DHCPv6 "
         "instead of SLAAC.")),
         Key("ipv6.firewall", boolean, default="true", extension="network_firewall_filtering",
@@ -114,7 +139,8 @@ NETWORK = Table(
             doc="Source address for NAT, instead of the address of the outgoing interface."),
         Key("ipv6.nat.order", one_of("before", "after"), default="before", extension="network_nat_order",
             doc="Whether the NAT rules come before or after the host's own."),
-        Key("ipv6.routes", extension="network_routes", doc=("Comma-separated additional CIDR subnets to route "
+        Key("ipv6.routes", list_of(_route(6)),
+            extension="network_routes", doc=("Comma-separated additional CIDR subnets to route "
         "to the bridge.")),
         Key("ipv6.routing", boolean, default="true", doc="Whether to route traffic in and out of the bridge."),
         Key("raw.dnsmasq", doc="Additional dnsmasq configuration."),
@@ -139,6 +165,8 @@ NETWORK = Table(
         *_COMMON,
     ],
     _UNSUPPORTED,
+    invalid=_INVALID,
+    ignored=[*_OVN_RANGES, *only_for("BGP", "bgp.ipv4.nexthop", "bgp.ipv6.nexthop", kind=address)],
 )  # fmt: skip
 """The keys of a bridge."""
 
@@ -148,7 +176,7 @@ _PARENT_KEYS = [
     Key("vlan", between("VLAN ID", 0, 4094), doc="ID of the VLAN to attach the NICs to."),
     *_COMMON,
 ]
-MACVLAN = Table(_UNKNOWN_KEY, _PARENT_KEYS, _UNSUPPORTED)
+MACVLAN = Table(_UNKNOWN_KEY, _PARENT_KEYS, _UNSUPPORTED, invalid=_INVALID, ignored=[_GVRP])
 PHYSICAL = Table(
     _UNKNOWN_KEY,
     [
@@ -157,7 +185,16 @@ PHYSICAL = Table(
         Key("ipv6.gateway", host_address(6), doc="The network's IPv6 gateway in CIDR notation, for information."),
         Key("dns.nameservers", list_of(address), doc="The network's DNS servers, for information."),
     ],
-    _UNSUPPORTED | {"ipv*.routes": "OVN"},
+    _UNSUPPORTED,
+    invalid=_INVALID,
+    ignored=[
+        _GVRP,
+        *_OVN_RANGES,
+        *only_for("OVN networks", "ipv4.routes", kind=list_of(network_address(4))),
+        *only_for("OVN networks", "ipv6.routes", kind=list_of(network_address(6))),
+        *only_for("OVN networks", "ipv4.routes.anycast", "ipv6.routes.anycast", kind=boolean),
+        *only_for("OVN networks", "ovn.ingress_mode", kind=one_of("l2proxy", "routed")),
+    ],
 )
 TYPES = {"bridge": NETWORK, "macvlan": MACVLAN, "physical": PHYSICAL}
 """The keys of each network type."""
@@ -177,10 +214,10 @@ def tunnels(config: Mapping[str, str]) -> list[str]:
 def check_name(name: str) -> None:
     """Raise `ValueError` if a network name is not a valid interface name."""
     if not name:
-        raise ValueError('No name provided: set "name" in the request body')
+        raise ValueError(with_remedy("No name provided", 'Set "name" in the request body'))
     interface_name(name)
     if name in (".", ".."):
-        raise ValueError("Interface name contains invalid characters")
+        raise ValueError("Network interface contains invalid characters")
 
 
 def check(name: str, config: Mapping[str, str], kind: str = "bridge") -> None:
@@ -190,14 +227,16 @@ def check(name: str, config: Mapping[str, str], kind: str = "bridge") -> None:
         InvalidKey: The type, a key, a value or a combination of keys is invalid.
     """
     if kind not in TYPES:
-        raise InvalidKey(f'Network type "{kind}" is not supported: use one of {", ".join(TYPES)}')
+        raise InvalidKey(
+            with_remedy("Unknown driver", f'Network type "{kind}" is not supported: use one of {", ".join(TYPES)}')
+        )
     if kind != "bridge":
-        TYPES[kind].validate(config)
+        TYPES[kind].validate(config, name)
         return
     for key in sorted(config):
         if key.startswith("tunnel.") and key.count(".") != 2:
-            raise InvalidKey(f"Invalid network configuration key: {key}")
-    NETWORK.validate(config)
+            raise InvalidKey(_UNKNOWN_KEY.format(owner=name, key=key))
+    NETWORK.validate(config, name)
     for tunnel in tunnels(config):
         if len(name) + len(tunnel) + 1 > _MAX_NAME:
             raise InvalidKey(f"Network name too long for tunnel interface: {name}-{tunnel}")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.netlink import Interface
 from lxdnode.drivers.network import bridge, dnsmasq, fan, firewall, firewall_compat, iptables_legacy, leases, underlay
 from lxdnode.drivers.network.allocation import DhcpServer
@@ -37,7 +37,7 @@ class Network:
         if not fan.is_fan(self.config):
             return self.config
         if self.config.get("fan.type") == "ipip":
-            raise DriverError("fan.type=ipip requires a kernel patch that only Ubuntu has. Use fan.type=vxlan")
+            raise InvalidSetting("fan.type=ipip requires a kernel patch that only Ubuntu has. Use fan.type=vxlan")
         try:
             return fan.to_standard_config(self.config, *underlay.address_and_mtu(fan.from_config(self.config).underlay))
         except ValueError as error:

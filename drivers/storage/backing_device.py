@@ -83,7 +83,7 @@ def block_device(source: str) -> Path:
     device = Path(source)
     if device.is_file():
         raise DriverError(
-            "custom loop file locations are not supported: omit the storage pool's source, or set it to a block device"
+            "Custom loop file locations are not supported: omit the storage pool's source, or set it to a block device"
         )
     if not device.is_block_device():
         raise DriverError('invalid "source" property')

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from lxdnode.drivers.config import (
@@ -13,12 +14,14 @@ from lxdnode.drivers.config import (
     is_false,
     is_true,
     one_of,
+    only_for,
+    only_off,
     or_keywords,
     parse_size,
     size,
     split_list,
 )
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.linux.idmap import decode
 from lxdnode.drivers.storage.snapshot_keys import check_pattern, check_schedule, has_startup
 
@@ -61,7 +64,9 @@ def expiry(value: str, start: datetime) -> datetime:
     """
     terms = value.split()
     if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", arg) for arg in terms) or len({w[-1] for w in terms}) < len(terms):
-        raise ValueError("Invalid expiry expression: use numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
+        raise ValueError(
+            with_remedy("Invalid expiry expression", "Use numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
+        )
     counts = {arg[-1]: int(arg[:-1]) for arg in terms}
     year, month = divmod((start.year + counts.pop("y", 0)) * 12 + start.month - 1 + counts.pop("m", 0), 12)
     try:
@@ -113,9 +118,16 @@ def _rbd_features(value: str) -> None:
 
 
 _STRIPES = between("number of stripes", 1, 128)
+_UNKNOWN_POOL_KEY = 'Invalid option "{key}"'
+_UNKNOWN_VOLUME_KEY = 'Invalid option for volume "{owner}" option "{key}"'
+_SWITCHED_OFF = [
+    only_off("Sharing block volumes", "security.shared"),
+    only_off("Block mode on ZFS", "zfs.block_mode"),
+    only_off("Delegating datasets", "zfs.delegate"),
+]
 
 POOL = Table(
-    "Invalid storage pool configuration key: {key}",
+    _UNKNOWN_POOL_KEY,
     [
         Key("size", size, member=True, live=True, doc=("Size of the loop file, in bytes or with a unit. "
         "It can be increased.")),
@@ -190,10 +202,15 @@ POOL = Table(
         Key("zfs.pool_name", member=True, doc="Name of the zpool or dataset; defaults to the storage pool's name."),
         Key("user.*", live=True, doc="Free text."),
     ],
+    invalid='Invalid value for option "{key}": {error}',
+    ignored=[
+        replace(only_off("Wiping the source", "source.wipe"), member=True),
+        *(replace(key, name=f"volume.{key.name}") for key in _SWITCHED_OFF),
+    ],
 )  # fmt: skip
 
 VOLUME = Table(
-    "Invalid storage volume configuration key: {key}",
+    _UNKNOWN_VOLUME_KEY,
     [
         Key("size", size, live=True, doc="Size of the volume, in bytes or with a unit."),
         Key(
@@ -257,6 +274,8 @@ VOLUME = Table(
         Key(NEXT_MAP, id_map, doc="ID map requested by the container that last used the volume."),
         Key("user.*", live=True, doc="Free text."),
     ],
+    invalid='Invalid value for volume "{owner}" option "{key}": {error}',
+    ignored=[*_SWITCHED_OFF, *only_for("later versions of LXD", "volatile.uuid")],
 )
 
 # Keys, or key prefixes, that only some drivers accept. All other keys are valid for every driver.
@@ -295,6 +314,16 @@ _VOLUME_CHANGES = {
 }
 
 
+def is_pool_key_of(driver: str, name: str) -> bool:
+    """Return whether a key of `POOL` applies to a storage driver."""
+    return _applies_to(driver, name, _POOL_DRIVERS)
+
+
+def is_volume_key_of(driver: str, name: str) -> bool:
+    """Return whether a key of `VOLUME` applies to a storage driver."""
+    return _applies_to(driver, name, _VOLUME_DRIVERS)
+
+
 def check_pool(driver: str, config: Mapping[str, str]) -> None:
     """Validate a pool's configuration for a storage driver.
 
@@ -304,7 +333,8 @@ def check_pool(driver: str, config: Mapping[str, str]) -> None:
     POOL.validate(config)
     for name in sorted(config):
         if not _applies_to(driver, name, _POOL_DRIVERS):
-            raise InvalidKey(f"the key {name} cannot be used with {driver.upper()} storage pools")
+            remedy = f"The key {name} cannot be used with {driver.upper()} storage pools"
+            raise InvalidKey(with_remedy(_UNKNOWN_POOL_KEY.format(key=name), remedy))
     for name in ("lvm.thinpool_name", "lvm.thinpool_metadata_size"):
         if is_false(config.get("lvm.use_thinpool")) and config.get(name):
             raise InvalidKey(
@@ -314,21 +344,19 @@ def check_pool(driver: str, config: Mapping[str, str]) -> None:
         raise InvalidKey(f"volume.{UNMAPPED} and volume.{SHIFTED} are mutually exclusive")
 
 
-def check_volume(driver: str, config: Mapping[str, str]) -> None:
-    """Validate a volume's configuration for a storage driver.
+def check_volume(driver: str, config: Mapping[str, str], owner: str = "") -> None:
+    """Validate a volume's configuration for a storage driver. Errors call the volume `owner`.
 
     Raises:
         InvalidKey: A key or value is invalid, or does not apply to the driver.
     """
-    VOLUME.validate(config)
+    VOLUME.validate(config, owner)
     if is_true(config.get(SHIFTED)) and is_true(config.get(UNMAPPED)):
         raise InvalidKey(f"{UNMAPPED} and {SHIFTED} are mutually exclusive")
     for name in sorted(config):
-        if _applies_to(driver, name, _VOLUME_DRIVERS):
-            continue
-        if name.startswith("zfs."):
-            raise InvalidKey(f"the key volume.{name} cannot be used with non zfs storage volumes")
-        raise InvalidKey(f"the key {name} cannot be used with {driver} storage volumes")
+        if not is_volume_key_of(driver, name):
+            remedy = f"The key {name} cannot be used with {driver} storage volumes"
+            raise InvalidKey(with_remedy(_UNKNOWN_VOLUME_KEY.format(owner=owner, key=name), remedy))
 
 
 def known_volume_keys(driver: str, config: Mapping[str, str], *, has_quotas: bool = False) -> dict[str, str]:
@@ -357,6 +385,7 @@ def without_unsafe_options(config: Mapping[str, str]) -> dict[str, str]:
 def immutable_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Return the sorted keys among `changed` that cannot be changed on a pool of the given driver."""
     return _fixed(
+        POOL,
         changed,
         (*_POOL_CHANGES[driver], "size", "rsync.compression", *(f"volume.{key}" for key in ("size", *CUSTOM_ONLY))),
     )
@@ -364,10 +393,11 @@ def immutable_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
 
 def immutable_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Return the sorted keys among `changed` that cannot be changed on a volume of the given driver."""
-    return _fixed(changed, (*_VOLUME_CHANGES[driver], *CUSTOM_ONLY))
+    return _fixed(VOLUME, changed, (*_VOLUME_CHANGES[driver], *CUSTOM_ONLY))
 
 
-def _fixed(changed: Iterable[str], changeable: tuple[str, ...]) -> list[str]:
+def _fixed(table: Table, changed: Iterable[str], changeable: tuple[str, ...]) -> list[str]:
+    changeable += tuple(key.name for key in table.ignored)
     return sorted(name for name in changed if name not in changeable and not name.startswith("user."))
 
 

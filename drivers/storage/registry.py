@@ -2,7 +2,7 @@
 
 import shutil
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from lxdnode.drivers.storage.btrfs.replicas import BtrfsReplicas
@@ -14,6 +14,7 @@ from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.drivers.storage.zfs.replicas import ZfsReplicas
 
 _DRIVERS: dict[str, type[Driver]] = {driver.name: driver for driver in (Btrfs, Ceph, Dir, Lvm, Zfs)}
+DRIVER_NAMES = tuple(_DRIVERS)
 _PROGRAMS = {Btrfs: "btrfs", Ceph: "rbd", Lvm: "lvm", Zfs: "zpool"}
 REPLICATING = (Btrfs.name, Zfs.name)
 """The drivers that can replicate volumes incrementally to another member."""
@@ -34,5 +35,5 @@ def replicas_of(pool: Driver) -> Replicas | None:
 def find(name: str) -> type[Driver]:
     """Return the storage driver class with the given name, or raise `DriverError` if it is unknown."""
     if name not in _DRIVERS:
-        raise DriverError(f"Invalid value: {name} (not one of [{' '.join(_DRIVERS)}])")
+        raise DriverError(with_remedy("Unknown driver", f"Use one of {', '.join(_DRIVERS)}"))
     return _DRIVERS[name]

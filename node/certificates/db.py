@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.node.projects.records import SCHEMA_VERSION, get_project, project_id
 from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
@@ -20,7 +20,7 @@ from lxdnode.node.tls.fingerprint import fingerprint_of
 def check_type(kind: str) -> None:
     """Check that a certificate type is "client" or "metrics"."""
     if kind not in TABLES:
-        raise Invalid(f"Unknown request type {kind}")
+        raise Invalid("Invalid certificate type")
 
 
 def decode(text: str) -> bytes:
@@ -45,7 +45,7 @@ def decode_pem(text: str) -> bytes:
     try:
         return check_parsable(x509.load_pem_x509_certificate(text.encode()).public_bytes(Encoding.DER))
     except (ValueError, x509.InvalidVersion):
-        raise Invalid('invalid certificate material: "certificate" must be a certificate in PEM format') from None
+        raise Invalid('Invalid certificate material: "certificate" must be a certificate in PEM format') from None
 
 
 def check_parsable(der: bytes) -> bytes:
@@ -57,7 +57,7 @@ def check_parsable(der: bytes) -> bytes:
     try:
         x509.load_der_x509_certificate(der).not_valid_after_utc  # noqa: B018 - dates are read when they are asked for
     except (ValueError, x509.InvalidVersion) as error:
-        raise Invalid(f"invalid certificate material: {error}") from None
+        raise Invalid(f"Invalid certificate material: {error}") from None
     return der
 
 
@@ -85,15 +85,10 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
         return prefix, exact
     matches = [item for item in list_all(view) if item[0].startswith(prefix)]
     if not prefix or not matches:
-        raise not_found(prefix)
+        raise not_found("Certificate", prefix)
     if len(matches) > 1:
         raise Invalid(f"Partial fingerprint {prefix} matches more than one certificate, give more digits")
     return matches[0]
-
-
-def not_found(prefix: str) -> NotFound:
-    """Return the error for a fingerprint prefix that matches no certificate."""
-    return NotFound(f"Certificate '{prefix}' not found")
 
 
 def project_ids(tx: Tx, restricted: bool, names: Iterable[str]) -> dict[str, str]:

@@ -12,9 +12,10 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.auth.trust import is_revoked
 from lxdnode.node.certificates.records import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
-from lxdnode.node.errors import AlreadyExists, Forbidden, NotFound
+from lxdnode.node.errors import AlreadyExists, Forbidden, not_found
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import RUNNING, STATUSES
@@ -92,7 +93,7 @@ def revoke(tx: Tx, id: str) -> None:
     """Delete a token, or raise NotFound if it has just been used or revoked."""
     table = next((table for table in TOKEN_TABLES if tx.get(table, id)), None)
     if table is None:
-        raise NotFound(f"Operation '{id}' not found")
+        raise not_found("Operation", id)
     tx.delete(table, id)
 
 
@@ -126,7 +127,7 @@ def find(view: View, table: Table[Token], secret: str) -> tuple[str, Token]:
     for id, token in view.all(table):
         if secrets.compare_digest(token.secret.encode(), secret.encode()) and not _is_orphaned(view, token):
             if _is_expired(token):
-                raise Forbidden("Token has expired: ask an administrator for a new one")
+                raise Forbidden(with_remedy("Token has expired", "Ask an administrator for a new one"))
             return id, token
     raise Forbidden("not authorized: the token is unknown, has expired, or was already used or revoked")
 

@@ -23,6 +23,11 @@ def state_directory(given: str | None = None) -> Path:
     return Path(given or os.environ.get("LXD_DIR") or DEFAULT_DIRECTORY)
 
 
+def _error_text(failure: dict[str, Any]) -> str:
+    """Return the message of an error response or a failed operation, followed by its remedy."""
+    return ". ".join(failure[field] for field in ("error", "err", "remedy") if failure.get(field))
+
+
 def _is_denied(error: Exception) -> bool:
     return f"[Errno {errno.EACCES}]" in str(error)  # httpcore keeps only the text of the OSError.
 
@@ -53,7 +58,7 @@ class Client:
         except json.JSONDecodeError as error:
             raise ApiError(f"{method} {path}: the response is not valid JSON: {error}") from error
         if status >= 400:
-            raise ApiError(str(envelope.get("error", f"HTTP status {status}")), status)
+            raise ApiError(_error_text(envelope) or f"HTTP status {status}", status)
         if envelope.get("type") == "async":
             return self._wait(envelope["operation"])
         return envelope.get("metadata")
@@ -62,7 +67,7 @@ class Client:
         """Send a GET request and return the raw response body."""
         status, response = self._exchange("GET", path, None)
         if status >= 400:
-            raise ApiError(str(json.loads(response).get("error", f"HTTP status {status}")), status)
+            raise ApiError(_error_text(json.loads(response)) or f"HTTP status {status}", status)
         return response
 
     def _exchange(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
@@ -114,5 +119,5 @@ class Client:
     def _wait(self, operation: str) -> Any:
         done = self.request("GET", f"{operation}/wait")
         if done["status_code"] >= 400:
-            raise ApiError(done["err"] or done["status"], 500)
+            raise ApiError(_error_text(done) or done["status"], 500)
         return done["metadata"]

@@ -5,7 +5,8 @@ from collections.abc import Collection
 import msgspec
 
 from lxdnode.drivers.config import split_list
-from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound
+from lxdnode.drivers.errors import with_remedy
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, not_found
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, ClusterGroup, Member, settings_of
 from lxdnode.node.projects import restrictions
@@ -33,7 +34,7 @@ def get(view: View, name: str) -> ClusterGroup:
     member_db.check_clustered(view)
     group = view.get(CLUSTER_GROUPS, name)
     if group is None and name != DEFAULT_GROUP:
-        raise NotFound(f'Cluster group "{name}" not found')
+        raise not_found("Cluster group", name)
     return group or _UNEDITED_DEFAULT
 
 
@@ -82,7 +83,7 @@ def delete(tx: Tx, name: str) -> None:
         raise Forbidden("The 'default' cluster group cannot be deleted")
     get(tx, name)
     if members := ", ".join(member.name for member in members_of(tx, name)):
-        raise Invalid(f'Only empty cluster groups can be removed: "{name}" contains {members}')
+        raise Invalid(with_remedy("Only empty cluster groups can be removed", f'"{name}" contains {members}'))
     if users := ", ".join(project.name for _id, project in tx.all(PROJECTS) if name in _groups_of(project)):
         raise Invalid(f'Cannot delete cluster group "{name}": it is in {restrictions.CLUSTER_GROUPS} of {users}')
     tx.delete(CLUSTER_GROUPS, name)

@@ -42,7 +42,7 @@ from lxdnode.raft.transport import BROKEN
 
 logger = structlog.get_logger(__name__)
 
-_CLUSTERED = "the node is already part of a cluster"
+_CLUSTERED = "The member is already part of a cluster"
 
 
 class Membership:
@@ -202,7 +202,7 @@ class Membership:
         """
         node = self._node
         if not wanted.cluster_certificate:
-            raise Invalid("No target cluster node certificate provided: set cluster_certificate, or use a join token")
+            raise Invalid("No target cluster member certificate provided: set cluster_certificate, or use a join token")
         addresses = await self._own_addresses(wanted.address, requestor)
         join = Join(node, self._sessions, self._endpoints, self.resources, wanted, addresses)
 

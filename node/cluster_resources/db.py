@@ -39,7 +39,7 @@ def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config
     check_not_witness(tx, member)
     for key in sorted(config):
         if (declared := resource_type.keys.find(key)) is None or not declared.member:
-            raise NodeError(f"Config key '{key}' may not be used as node-specific key")
+            raise Invalid(f'Config key "{key}" may not be used as member-specific key')
     id = tx.find(resource_type.kind, fresh.name)
     record = fresh if id is None else tx.get(resource_type.table, id)
     assert record is not None
@@ -61,7 +61,7 @@ def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, local_member: int) -
     present, config = active_member_ids(tx), without_empty(fresh.config)
     own = resource_type.keys.member_keys(config)
     if own and (len(present) > 1 or is_witness(tx, local_member)):
-        raise NodeError(
+        raise Invalid(
             f"Config key '{min(own)}' is node-specific: define it for each member (--target MEMBER), then create it "
             "without these keys"
         )

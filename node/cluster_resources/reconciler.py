@@ -13,10 +13,10 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.node.cluster_resources import db
 from lxdnode.node.cluster_resources.records import D, MemberState, ResourceType
-from lxdnode.node.errors import AlreadyDone, NodeError, Unavailable, error_message
+from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.join_request import JoinPayload, member_values
 from lxdnode.node.reconcile.loop import Reconciler
@@ -114,7 +114,8 @@ class ResourceReconciler(ABC, Generic[D]):
         except Exception as error:
             # The waiting request must learn of any failure. The reconcile loop logs unexpected ones.
             self._applied_versions.pop(id, None)
-            failed = msgspec.structs.replace(part, reason=str(error), seen=record.version)
+            is_invalid = isinstance(error, InvalidSetting)
+            failed = msgspec.structs.replace(part, reason=str(error), seen=record.version, is_invalid=is_invalid)
             if part.state != "created":
                 failed = msgspec.structs.replace(failed, state="errored")
             await self._report(id, failed)
@@ -180,29 +181,29 @@ class ResourceReconciler(ABC, Generic[D]):
         Raises:
             NodeError: A member failed, and the creation is rolled back. The message names the member and the cause.
         """
-        failed = await self._await_and_finalize(
+        failed, kind = await self._await_and_finalize(
             id, f"create {self._resource_type.kind} {self._name(id)}", CREATE_TIMEOUT
         )
         if failed:
             with suppress(NodeError):  # Wait for the rollback, so that the client can repeat the request at once.
                 await self.await_removed(id)
-        self._raise_failures(failed)
+        self._raise_failures(failed, kind)
 
     async def await_applied(self, id: str) -> None:
         """Wait until every reachable member has applied an update, and roll it back everywhere if one fails."""
-        failed = await self._await_and_finalize(
+        failed, kind = await self._await_and_finalize(
             id, f"change {self._resource_type.kind} {self._name(id)}", CHANGE_TIMEOUT
         )
         if failed:
             with suppress(NodeError):  # The client gets the original error. The members keep retrying.
                 await self.await_changed(id)
-        self._raise_failures(failed)
+        self._raise_failures(failed, kind)
 
-    async def _await_and_finalize(self, id: str, request: str, limit: float) -> dict[str, str]:
+    async def _await_and_finalize(self, id: str, request: str, limit: float) -> tuple[dict[str, str], type[NodeError]]:
         """Wait for the members to apply a network or pool change, then confirm it or roll it back.
 
         Returns:
-            The failure reasons by member name.
+            The failure reasons by member name, and the type of error for them.
 
         Raises:
             NodeError: The resource has changed in the meantime. The leader finalizes for a partitioned member, and the
@@ -214,11 +215,12 @@ class ResourceReconciler(ABC, Generic[D]):
         )
         reachable = self._reachable()
 
-        def rule(tx: Tx) -> dict[str, str]:
+        def rule(tx: Tx) -> tuple[dict[str, str], type[NodeError]]:
             record = tx.get(self._resource_type.table, id)
             if initial is None or record is None or record.phase == "deleting" or record.version != initial.version:
                 raise self._superseded_error(name)
-            return db.finalize(self._resource_type, tx, id, reachable)
+            is_invalid = any(part.is_invalid and part.seen == record.version for part in record.parts.values())
+            return db.finalize(self._resource_type, tx, id, reachable), Invalid if is_invalid else NodeError
 
         try:
             return await self._write(request, rule)
@@ -295,12 +297,12 @@ class ResourceReconciler(ABC, Generic[D]):
     def _reachable(self) -> Collection[int]:
         return self._node.members.reachable() | {self._node.member}
 
-    def _raise_failures(self, failed: dict[str, str]) -> None:
+    def _raise_failures(self, failed: dict[str, str], kind: type[NodeError] = NodeError) -> None:
         if not failed:
             return
         if not is_clustered(self._node.store.view()):
-            raise NodeError(next(iter(failed.values())))
-        raise NodeError("; ".join(f"member {name}: {reason}" for name, reason in failed.items()))
+            raise kind(next(iter(failed.values())))
+        raise kind("; ".join(f"member {name}: {reason}" for name, reason in failed.items()))
 
     async def _wait_until(
         self, id: str, is_done: Callable[[D], bool], limit: float, wait_for_local: bool = False

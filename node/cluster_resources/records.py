@@ -31,12 +31,14 @@ class MemberState(Record, frozen=True):
         reason: Why the last attempt failed, or "" if it succeeded.
         config: The member-specific configuration keys.
         seen: The resource version that the member last tried to apply.
+        is_invalid: Whether `reason` blames a configured value, and not the host.
     """
 
     state: MemberStatus = "pending"
     reason: str = ""
     config: dict[str, str] = {}
     seen: int = 0
+    is_invalid: bool = False
 
 
 class PreviousConfig(Record, frozen=True):

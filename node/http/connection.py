@@ -11,6 +11,7 @@ import h11
 import msgspec
 import trio
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import h11_limits
 
@@ -47,7 +48,8 @@ class HttpResponse:
         """
         envelope = self.decode(dict[str, Any])
         if self.status >= 400:
-            raise NodeError(str(envelope.get("error", f"HTTP status {self.status}")))
+            message = str(envelope.get("error", f"HTTP status {self.status}"))
+            raise NodeError(with_remedy(message, str(envelope.get("remedy", ""))))
         return envelope.get("metadata")
 
 

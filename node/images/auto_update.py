@@ -7,7 +7,7 @@ from functools import partial
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.images import db
 from lxdnode.node.images.downloads import DownloadOptions, Downloads, ProgressCallback
@@ -78,7 +78,7 @@ class ImageUpdater:
         """
         fingerprint, image = db.find(self._node.store.view(), project, fingerprint)
         if image.update_source is None:
-            raise NotFound(f"Image source not found: '{fingerprint[:12]}' has no update source")
+            raise NotFound(with_remedy("Image source not found", f"Image '{fingerprint[:12]}' has no update source"))
         options = DownloadOptions(
             auto_update=image.auto_update,
             cached=image.cached,

@@ -8,8 +8,9 @@ from typing import TypedDict, Unpack
 
 import msgspec
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images import compressors
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, TooLarge, not_found
 from lxdnode.node.images.records import (
     ALIAS_KIND,
     ALIASES,
@@ -63,9 +64,9 @@ def find(view: View, project: str, prefix: str, *, public_only: bool = False) ->
         matches = []
     matches = [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
     if not matches:
-        raise NotFound(f"Image '{prefix}' not found")
+        raise not_found("Image", prefix)
     if len(matches) > 1:
-        raise NodeError("Partial fingerprint matches more than one image: give more digits")
+        raise NodeError(with_remedy("More than one image matches", "Give more digits of the fingerprint"))
     return matches[0]
 
 
@@ -174,7 +175,7 @@ def add_placement(tx: Tx, fingerprint: str, member: int) -> None:
         NotFound: The image has been deleted.
     """
     if tx.get(IMAGES, fingerprint) is None and not projects_with(tx, fingerprint):
-        raise NotFound(f"Image '{fingerprint}' not found")
+        raise not_found("Image", fingerprint)
     tx.put(PLACEMENTS, str(member), Marker(), fingerprint)
 
 
@@ -372,9 +373,9 @@ def find_alias(view: View, project: str, name: str) -> tuple[str, Alias]:
 def create_alias(tx: Tx, project: str, name: str, target: str, description: str) -> None:
     """Create an image alias. `target` may be a fingerprint prefix."""
     if not name or not target:
-        raise Invalid("name and target are required to create an alias")
+        raise Invalid("name and target are required")
     if tx.find(ALIAS_KIND, name, project) is not None:
-        raise AlreadyExists(f"Alias '{name}' already exists")
+        raise AlreadyExists(f'Alias "{name}" already exists')
     fingerprint, _image = find(tx, project, target)
     id = str(uuid.uuid4())
     tx.register_name(ALIAS_KIND, name, id, project=project)
@@ -409,9 +410,9 @@ def replace_alias(tx: Tx, project: str, name: str, target: str, description: str
 def rename_alias(tx: Tx, project: str, name: str, new: str) -> None:
     """Rename an image alias."""
     if not new:
-        raise Invalid("name and target are required to create an alias")
+        raise Invalid("name and target are required")
     id, alias = find_alias(tx, project, name)
-    tx.register_name(ALIAS_KIND, new, id, f"Alias '{new}' already in use", project=project)
+    tx.register_name(ALIAS_KIND, new, id, f'Alias "{new}" already exists', project=project)
     tx.release_name(ALIAS_KIND, name, project)
     tx.put(ALIASES, id, msgspec.structs.replace(alias, name=new))
 

@@ -283,7 +283,7 @@ class Images:
             raise NodeError(
                 "; ".join(
                     [
-                        "image not available on any online node",
+                        "Image not available on any online node",
                         *failures,
                     ]
                 )

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol, TypedDict
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
@@ -258,7 +259,7 @@ def _check_stateful_copy(request: CreateRequest) -> None:
     copied = request.source.source
     if request.source.type == "copy" and request.stateful and request.name != copied.partition("/")[0]:
         raise Invalid(
-            f'Copying stateful containers requires that source "{copied}" and target "{request.name}" name be identical'
+            f'Copying stateful instances requires that source "{copied}" and target "{request.name}" name be identical'
         )
 
 
@@ -266,7 +267,7 @@ def _architecture(name: str) -> str:
     try:
         return canonical(name) if name else ""
     except ValueError as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(str(error)) from None
 
 
 def _find_origin(view: View, node: Node, project: str, request: CreateRequestSource) -> ContainerSource:
@@ -285,10 +286,10 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
         return _copy_source(view, node, request.project or project, request)
     if request.type == "migration":
         if request.mode not in ("pull", "push"):
-            raise NotImplementedHere(f"Mode '{request.mode}' not implemented")
+            raise NotImplementedHere(f'Mode "{request.mode}" not implemented')
         base = {"volatile.base_image": request.base_image} if request.base_image else {}
         return ContainerSource(config=base, trigger="")
-    raise Invalid(f"unknown source type {request.type}")
+    raise Invalid(f"Unknown source type {request.type}")
 
 
 def _image_source(view: View, project: str, request: CreateRequestSource) -> ContainerSource:
@@ -354,7 +355,7 @@ def _source_member(view: View, project: str, request: CreateRequestSource) -> in
 
 def _container_name(request: CreateRequestSource) -> str:
     if not request.source:
-        raise Invalid("must specify a source container: set source.source")
+        raise Invalid(with_remedy("Must specify a source instance", "Set source.source"))
     return request.source.partition("/")[0]
 
 
@@ -413,7 +414,7 @@ def generate_name(is_taken: Callable[[str], bool]) -> str:
         name = f"{secrets.choice(_ADJECTIVES.split())}-{secrets.choice(_ANIMALS.split())}"
         if not is_taken(name):
             return name
-    raise NodeError(f"couldn't generate a new unique name after {_ATTEMPTS} tries")
+    raise NodeError(f"Couldn't generate a new unique name after {_ATTEMPTS} tries")
 
 
 def new_id() -> str:

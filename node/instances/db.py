@@ -15,10 +15,11 @@ import msgspec
 
 from lxdnode.drivers.config import is_true, without_empty
 from lxdnode.drivers.devices.nic.keys import expand_network
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import default_size, known_volume_keys
-from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.instances import cloud_init, ip_allocations, name_reservations, unsupported_keys, validation, volatile
 from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.failover import policy as failover_policy
@@ -53,6 +54,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 DEFAULT_PROFILES = ("default",)
 _NOTHING: Mapping[str, str] = MappingProxyType({})
+_CREATING = "Failed creating instance record"
 RENAME_RUNNING_ERROR = "Renaming of running container not allowed"
 
 
@@ -128,13 +130,15 @@ def owner(view: View, project: str, name: str) -> int:
 
 def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) -> Container:
     """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
-    validation.check_name(wanted.name)
     project = get_project(tx, wanted.project).name  # Conflicts with a concurrent deletion of the project.
-    validation.check_name_in_project(project, wanted.name)
+    validation.check_name_in_project(tx, project, wanted.name)
     member_db.check_not_witness(tx, host.member)
     member_db.check_not_evacuated(tx, host.member)
-    if tx.find(KIND, wanted.name, project) is not None:
-        raise NodeError(f"Container '{wanted.name}' already exists")
+    if (other := tx.find(KIND, wanted.name, project)) is not None:
+        with error_context(_CREATING):
+            if _get(tx, other).phase == "pending":  # Clients that lose a race wait and retry on this text.
+                raise instance_busy("create")
+            raise AlreadyExists('Add instance info to the database: This "instances" entry already exists')
     name_reservations.check_free(tx, qualify(project, wanted.name))
     requested = DEFAULT_PROFILES if wanted.profiles is None else wanted.profiles
     profiles = validation.find_profiles_for_create(tx, project, list(requested))
@@ -143,9 +147,10 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
         raise NodeError("Requested architecture isn't supported by this host")
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
-    config, devices = validation.validate_and_expand(
-        tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools
-    )
+    with error_context(_CREATING):
+        config, devices = validation.validate_and_expand(
+            tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
+        )
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
     volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
@@ -296,12 +301,12 @@ def check_with_profiles(view: View, id: str, host: Host) -> None:
 
 
 def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
-    """Raise NodeError if an update adds an invalid `volatile.*` key. Existing keys from a newer server may stay."""
+    """Raise Invalid if an update adds an invalid `volatile.*` key. Existing keys from a newer server may stay."""
     _, volatile_keys = volatile.split(config)
     try:
         CONTAINER_KEYS.validate({key: value for key, value in volatile_keys.items() if key not in old.status.volatile})
     except ValueError as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(f"Invalid config: {error}") from None
 
 
 def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
@@ -386,7 +391,7 @@ def rename(tx: Tx, id: str, new: str, project: str = "") -> None:
     """
     container = _get(tx, id)
     renamed = msgspec.structs.replace(container, name=new, project=project or container.project)
-    validation.check_name_in_project(renamed.project, new)
+    validation.check_name_in_project(tx, renamed.project, new)
     name_reservations.check_free(tx, renamed.qualified_name, id)
     if is_running(tx, id):
         raise NodeError(RENAME_RUNNING_ERROR)
@@ -428,7 +433,7 @@ def mark_deleting(tx: Tx, id: str) -> None:
     """
     instance = expand(tx, id)
     if is_true(instance.config.get("security.protection.delete")):
-        raise NodeError("Container is protected from deletion: unset security.protection.delete first")
+        raise NodeError(with_remedy("Container is protected", "Unset security.protection.delete first"))
     tx.put(CONTAINERS, id, msgspec.structs.replace(instance.container, phase="deleting"))
     for member, replica in list(replicas_of(tx, id)):
         tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)

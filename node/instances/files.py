@@ -20,7 +20,7 @@ from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
 from lxdnode.drivers.sftp import server as sftp
 from lxdnode.drivers.storage.tar_transfer import feed
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import NodeError, Unavailable, instance_busy
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
@@ -101,7 +101,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
             raise Unavailable(f"The container already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
         if intents.readable(node, id).phase == "moving" or runner.lease.is_handing_over(id):
-            raise NodeError("Container is busy running a move operation")
+            raise instance_busy("move")
         instance = expand(node.store.view(), id)
         charge = partial(_charge_memory, id, live) if live and has_memory_limit(live) else None
         try:

@@ -13,9 +13,9 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import RestoreRefused
+from lxdnode.drivers.errors import RestoreRefused, with_remedy
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys
 from lxdnode.node.instances.driver import InstanceDriver
@@ -165,7 +165,7 @@ class Lifecycle:
         await self.held_allocations.release(id)
 
     async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
-        """Raise NodeError if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
+        """Raise Invalid if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
         wanted = change(old)
         db.check_volatile(old, wanted["config"])
         raw = wanted["config"].get("raw.lxc", "")
@@ -229,7 +229,7 @@ class Lifecycle:
             if not self._node.ready.is_set():
                 check_no_pending_intent(self._node.local_state, id)
             if self.runner.live(id) is not None:
-                raise NodeError("The container is already running")
+                raise NodeError("The instance is already running")
             await self._start(id, stateful)
 
     async def _start(self, id: str, stateful: bool) -> None:
@@ -237,7 +237,7 @@ class Lifecycle:
             await self.runner.start(id)
             return
         if not self.runner.reports.expand_with_pending(id).status.stateful:
-            raise NodeError("Container has no existing state to restore. Start it with --stateless")
+            raise NodeError(with_remedy("Container has no existing state to restore", "Start it with --stateless"))
         self.runner.checkpoints.require("Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
 
@@ -256,7 +256,7 @@ class Lifecycle:
         if force and id in self._exited:
             await self._stop_reboot_loop(id)
             return
-        live = self._require_running(id, "The container is already stopped")
+        live = self._require_running(id, "The instance is already stopped")
         if stateful:
             self.runner.checkpoints.require("Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) == "stop":
@@ -268,7 +268,7 @@ class Lifecycle:
             await self._kill_during_operation(id, live)
             return
         async with self.exclusive(id, "stop"):
-            live = self._require_running(id, "The container is already stopped")
+            live = self._require_running(id, "The instance is already stopped")
             if stateful:
                 await self._stop_stateful(id, live)
             else:
@@ -287,9 +287,9 @@ class Lifecycle:
         process starts the container. An ephemeral container is not deleted.
         """
         force = force or timeout == 0
-        live = self._require_running(id, "The container is already stopped")
+        live = self._require_running(id, "The instance is already stopped")
         if live.is_frozen and not force:
-            raise NodeError("container is not running")
+            raise NodeError("Instance is not running")
         async with self.exclusive(id, "restart"):
             self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
             unsupported_keys.check_restrictions(self._get(id))
@@ -444,7 +444,10 @@ class Lifecycle:
             await live.ended.wait()
             return
         raise NodeError(
-            "shutting down the container failed: it is still running after the timeout. Use --force to kill it"
+            with_remedy(
+                'Failed shutting down instance, status is "Running": context deadline exceeded',
+                "Use --force to kill it",
+            )
         )
 
     async def _on_exit(self, id: str, live: ContainerHandle) -> None:
@@ -544,11 +547,11 @@ class Lifecycle:
                 async with self._node.locks.hold(id, action):
                     pass
         if (holder := self._node.locks.holder(id)) is not None:
-            raise _busy_error(holder)
+            raise instance_busy(holder)
         if action not in STATE_CHANGES:
             self.check_not_pinned(id)
         if self._get(id).container.phase == "moving":
-            raise _busy_error("move")
+            raise instance_busy("move")
         if action not in ("start", "stop"):
             self.check_not_failing_over(id)
         async with self._node.locks.hold(id, action):
@@ -568,19 +571,15 @@ class Lifecycle:
                     await stack.enter_async_context(self._node.locks.hold(id, action))
                     break
                 if (holder := self._node.locks.holder(id)) in _LONG_ACTIONS:
-                    raise _busy_error(holder)
+                    raise instance_busy(holder)
             yield
 
     def check_not_failing_over(self, id: str) -> None:
         """Raise NodeError if a container is being handed over, because a change could miss its last replication."""
         if self.runner.lease.is_handing_over(id):
-            raise _busy_error("failover")
+            raise instance_busy("failover")
 
     def check_not_pinned(self, id: str) -> None:
         """Raise NodeError if an operation, such as an export, is reading a container's snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
-            raise _busy_error(reader)
-
-
-def _busy_error(work: str) -> NodeError:
-    return NodeError(f"Container is busy running a {work} operation")
+            raise instance_busy(reader)

@@ -28,9 +28,9 @@ def check_free(view: View, name: str, id: str = "") -> None:
     """Raise AlreadyExists if a container has this name, or if it is reserved for a container other than `id`."""
     short_name = split_qualified(name)[1]
     if find_qualified(view, name) is not None:
-        raise AlreadyExists(f"Name '{short_name}' already in use")
+        raise AlreadyExists(f'Name "{short_name}" already in use')
     if view.find(_ID_BY_RESERVED_NAME, name) not in (None, id):
-        raise AlreadyExists(f"Name '{short_name}' already in use: another container is being renamed or moved to it")
+        raise AlreadyExists(f'Name "{short_name}" already in use: another container is being renamed or moved to it')
 
 
 def reserve(tx: Tx, id: str, name: str) -> None:

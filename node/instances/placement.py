@@ -13,7 +13,7 @@ import trio
 from lxdnode.drivers.config import parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.storage import registry
-from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
 from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
@@ -243,7 +243,7 @@ def accepts(view: View, project: str, number: int) -> bool:
 
 def _check_group(view: View, project: str, group: str) -> None:
     if group != DEFAULT_GROUP and view.get(CLUSTER_GROUPS, group) is None:
-        raise NotFound(f'Cluster group "{group}" not found')
+        raise not_found("Cluster group", group)
     if (allowed := restrictions.allowed_cluster_groups(view, project)) and group not in allowed:
         raise Forbidden(
             f'Project isn\'t allowed to use this cluster group: {restrictions.CLUSTER_GROUPS} is "{",".join(allowed)}"'

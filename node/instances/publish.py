@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.metadata import Metadata
@@ -105,7 +105,7 @@ def _find(view: View, id: str, snapshot: str) -> Expanded:
         return snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
     instance = expand(view, id)
     if instance.status.state != STOPPED:
-        raise NodeError("Cannot export a running container as an image: stop it, or publish a snapshot")
+        raise NodeError(with_remedy("Cannot export a running instance as an image", "Stop it, or publish a snapshot"))
     return instance
 
 

@@ -11,7 +11,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux.idmap import IdMap, decode
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NotFound, instance_busy
 from lxdnode.node.networks.records import find_network
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import qualify, split_qualified
@@ -228,9 +228,9 @@ class Expanded:
 def check_created(container: Container) -> None:
     """Raise NodeError while a container is being created, moved or deleted."""
     if container.phase == "moving":
-        raise NodeError("Container is busy running a move operation")
+        raise instance_busy("move")
     if container.phase != "created":
-        raise NodeError(f"Container '{container.name}' is being created or deleted")
+        raise instance_busy("create" if container.phase == "pending" else "delete")
 
 
 def find_qualified(view: View, qualified_name: str) -> str | None:

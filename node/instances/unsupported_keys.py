@@ -10,7 +10,7 @@ import structlog
 
 from lxdnode.drivers.config import InvalidKey, Table, is_false
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 
@@ -89,9 +89,9 @@ def check_restrictions(instance: Expanded) -> None:
 
 
 def check_none_added(old: Expanded, config: Mapping[str, str], devices: Devices) -> None:
-    """Raise NodeError if an update would add an unsupported setting, which only an attached profile can do."""
+    """Raise Invalid if an update would add an unsupported setting, which only an attached profile can do."""
     if added := sorted(set(find(config, devices)) - set(find(old.config, old.devices))):
-        raise NodeError(
+        raise Invalid(
             f'Cannot update container "{old.name}": a profile sets {", ".join(map(str, added))}, which lxd-node does '
             "not support. Unset the key in the profile"
         )

@@ -3,20 +3,22 @@
 Unsupported keys that a container brought from a newer server are preserved.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.config import hostname, is_false, is_true
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
+from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
-from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
 from lxdnode.node.instances.records import Config, Container, Devices, Expanded, overlay
 from lxdnode.node.networks.records import find_bridge, find_network
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
@@ -24,14 +26,13 @@ from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project, qualify
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.tables import Tx, View
 
-_NAME = re.compile(r"[A-Za-z](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
-_MAX_NAME_LENGTH = 63
 LocalConfig = tuple[Config, Devices]
 """The local configuration and devices of a container."""
 EMPTY_LOCAL_CONFIG: LocalConfig = ({}, {})
-_NO_POOL = "The container's root device is missing the pool property."
+_NO_POOL = 'Invalid devices: Device validation failed for "{}": Root disk entry must have a "pool" property set'
 
 
 def validate_and_expand(
@@ -42,41 +43,56 @@ def validate_and_expand(
     profiles: list[Any],
     previous: LocalConfig,
     pools: Path | None,
+    is_new: bool = False,
 ) -> tuple[Config, Devices]:
     """Validate a container's local and expanded configuration, and return the expanded config and devices.
 
     Also checks that the pools named by disk devices exist. Unsupported keys are rejected unless they are in `previous`,
     the configuration that the container had before or was imported with. Whether it may start with them is checked
-    separately.
+    separately. `is_new` selects the wording for a creation.
 
     Raises:
-        NodeError: Validation failed. Messages match LXD's.
+        Invalid: Validation failed. Messages match LXD's.
+        NotFound: A pool does not exist.
     """
-    try:
+    config_prefix = "" if is_new else "Invalid config: "
+    device_prefix = "Failed initialising instance: Invalid devices: " if is_new else "Invalid devices: "
+    with _as_invalid(config_prefix):
         validate_config(_keys_to_validate(CONTAINER_KEYS.known(config), config, previous[0]))
+    with _as_invalid(device_prefix):
         validate_devices(without_kept_keys(devices, previous[1]))
-        expanded, expanded_devices = overlay(profiles, config, devices)
+    expanded, expanded_devices = overlay(profiles, config, devices)
+    with _as_invalid(config_prefix):
         validate_config(CONTAINER_KEYS.known(expanded))
+    with _as_invalid("Failed initialising instance: Failed getting root disk: " if is_new else device_prefix):
+        root_disk(expanded_devices)
+    with _as_invalid(device_prefix):
         validate_devices(without_kept_keys(expanded_devices, expanded_devices), expanded=True, pools=pools)
-    except ValueError as error:
-        raise NodeError(str(error)) from None
     for name, device in expanded_devices.items():
         if device["type"] == "nic":
             _check_network_type(view, name, device)
         if device["type"] == "disk" and device.get("pool"):
-            _check_pool(view, device["pool"])
+            _check_pool(view, name, device, is_new)
             if device.get("source"):
                 volumes_db.check_disk(view, project, device)
     return expanded, expanded_devices
 
 
+@contextmanager
+def _as_invalid(prefix: str) -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise Invalid(f"{prefix}{error}") from None
+
+
 def _check_network_type(view: View, name: str, nic: Device) -> None:
-    """Raise NodeError if a NIC's managed network is pending, or if a key has no effect with the network's type."""
+    """Raise Invalid if a NIC's managed network is pending, or if a key has no effect with the network's type."""
     network = find_network(view, nic.get("network", ""))
     if network and network.phase == "defined":
-        raise NodeError(f'Device validation failed for "{name}": Specified network is not fully created')
+        raise Invalid(f'Device validation failed for "{name}": Specified network is not fully created')
     if network and (message := network_type_error(nic, network.type)):
-        raise NodeError(f'Device validation failed for "{name}": {message}')
+        raise Invalid(f'Device validation failed for "{name}": {message}')
 
 
 def _keys_to_validate(known: Mapping[str, str], config: Config, previous: Config) -> Config:
@@ -84,37 +100,34 @@ def _keys_to_validate(known: Mapping[str, str], config: Config, previous: Config
 
 
 def check_volatile(given: Config, old: Config) -> None:
-    """Raise NodeError if an update gives a known `volatile.*` key an invalid value."""
+    """Raise Invalid if an update gives a known `volatile.*` key an invalid value."""
     changed = {key: value for key, value in given.items() if old.get(key) != value}
     try:
         CONTAINER_KEYS.validate(CONTAINER_KEYS.known(changed))
     except ValueError as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(str(error)) from None
 
 
-def check_name(name: str, message: str = "Container name isn't a valid hostname.") -> None:
-    """Check that a container name is a valid hostname.
-
-    It must be 1 to 63 letters, digits or hyphens, start with a letter and not end with a hyphen.
-
-    Raises:
-        Invalid: The name is invalid. The message is `message`.
-    """
-    if not _NAME.fullmatch(name):
-        raise Invalid(message)
+def check_name(name: str) -> None:
+    """Raise Invalid unless a container name is a valid host name."""
+    reject_snapshot_name(name)
+    try:
+        hostname(name)
+    except ValueError as error:
+        raise Invalid(f"Invalid instance name: {error}") from None
 
 
-def check_name_in_project(project: str, name: str, message: str = "Invalid container name") -> None:
-    """Check a container name like `check_name`, and check that its qualified name is short enough for DNS."""
-    check_name(name, message)
-    if (excess := len(qualify(project, name)) - _MAX_NAME_LENGTH) > 0:
-        raise Invalid(f'{message}: in project "{project}", it can have at most {len(name) - excess} characters')
+def check_name_in_project(tx: Tx, project: str, name: str) -> None:
+    """Check a container name like `check_name`, and that all members can derive its DNS name."""
+    check_name(name)
+    if dns_label(qualify(project, name)) != qualify(project, name):
+        require_schema_version(tx, 5, "Names that have a dot or more than 63 characters, including the project's,")
 
 
 def reject_snapshot_name(name: str) -> None:
     """Raise Invalid if a container name contains a slash, which is reserved for snapshots."""
     if "/" in name:
-        raise Invalid("Invalid container name: '/' is reserved for snapshots")
+        raise Invalid('The character "/" is reserved for snapshots')
 
 
 def find_profiles_for_create(view: View, project: str, names: list[str]) -> list[tuple[str, Profile]]:
@@ -124,13 +137,13 @@ def find_profiles_for_create(view: View, project: str, names: list[str]) -> list
         Invalid: A profile is listed twice or does not exist.
     """
     if len(set(names)) != len(names):
-        raise Invalid("Duplicate profile found in request: list each profile once")
+        raise Invalid(with_remedy("Duplicate profile found in request", "List each profile once"))
     profile_records = []
     for name in names:
         try:
             profile_records.append(view.get_by_name(PROFILES, name, effective_project(view, project, PROFILES_FEATURE)))
         except NotFound:
-            raise Invalid(f"Requested profile '{name}' doesn't exist") from None
+            raise Invalid(f'Requested profile "{name}" doesn\'t exist') from None
     return profile_records
 
 
@@ -138,11 +151,12 @@ def find_profiles_for_update(view: View, project: str, profiles: list[str]) -> l
     """Return (ID, record) for each profile requested in a container update, in order.
 
     Raises:
-        NodeError: A profile is listed twice or does not exist.
+        Invalid: A profile is listed twice.
+        NotFound: A profile does not exist.
     """
     for name in profiles:
         if not profile_ids(view, project, [name]):
-            raise NotFound(f"Profile doesn't exist: {name}")
+            raise not_found("Profile", name)
     return find_profiles_for_create(view, project, profiles)
 
 
@@ -160,14 +174,15 @@ def default_profile(view: View, project: str) -> Profile:
 def check_any_pool_exists(view: View) -> None:
     """Raise Invalid if no storage pool exists."""
     if not view.raw_records(POOLS.name, ""):
-        raise Invalid("No storage pool found. Please create a new storage pool.")
+        raise Invalid("No storage pool found. Please create a new storage pool")
 
 
-def _check_pool(view: View, name: str) -> None:
-    try:
-        view.get_by_name(POOLS, name)
-    except NotFound:
-        raise NodeError(f'The "{name}" storage pool doesn\'t exist.') from None
+def _check_pool(view: View, name: str, disk: Device, is_new: bool) -> None:
+    step = f'Failed add validation for device "{name}": Failed to get storage pool "{disk["pool"]}"'
+    if is_new and is_root(disk):
+        step = "Failed initialising instance: Failed loading storage pool"
+    with error_context(step):
+        view.get_by_name(POOLS, disk["pool"])
 
 
 def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> None:
@@ -176,7 +191,8 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
     With a bad address, the NIC would get no address or a random one.
 
     Raises:
-        NodeError: A network does not exist, an IP filter has no address, or an address is outside its subnet or is
+        NotFound: A network does not exist.
+        Invalid: An IP filter has no address, or an address is outside its subnet or is
             used by another NIC of the container.
     """
     for name, device in devices.items():
@@ -185,12 +201,13 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
             and network != old.get(name, {}).get("network")
             and not find_network(view, network)
         ):
-            raise NodeError(
-                f'Invalid devices: Device validation failed for "{name}": Failed to load network "{network}": Network '
-                "not found. For an unmanaged interface, set nictype and parent instead"
+            message = (
+                f'Invalid devices: Device validation failed for "{name}": Failed loading device "{name}": '
+                f'Failed to load network "{network}" for project "default": Network not found'
             )
+            raise NotFound(with_remedy(message, "For an unmanaged interface, set nictype and parent instead"))
         if device != old.get(name) and (key := _missing_filter_address(view, device)):
-            raise NodeError(f'Invalid devices: Device validation failed for "{name}": {missing_address_error(key)}')
+            raise Invalid(f'Invalid devices: Device validation failed for "{name}": {missing_address_error(key)}')
     given = [(nic["parent"], nic[key]) for _, nic, key in _static_addresses(devices)]
     for name, nic, key in _static_addresses(
         {name: device for name, device in devices.items() if device != old.get(name)}
@@ -199,7 +216,7 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
         if given.count((nic["parent"], nic[key])) > 1:
             message = f'IP address "{nic[key]}" already defined on another NIC'
         if message:
-            raise NodeError(f'Invalid devices: Device validation failed for "{name}": {message}')
+            raise Invalid(f'Invalid devices: Device validation failed for "{name}": {message}')
 
 
 def _missing_filter_address(view: View, device: Device) -> str:
@@ -210,10 +227,10 @@ def _missing_filter_address(view: View, device: Device) -> str:
 
 
 def check_start(view: View, instance: Expanded) -> None:
-    """Raise NodeError, with LXD's message, if a static address does not fit the current subnet of its network."""
+    """Raise Invalid, with LXD's message, if a static address does not fit the current subnet of its network."""
     for name, nic, key in _static_addresses(instance.devices):
         if message := _address_error(view, instance.container.member, nic, key):
-            raise NodeError(f'Failed start validation for device "{name}": {message}')
+            raise Invalid(f'Failed start validation for device "{name}": {message}')
 
 
 def unserved_addresses(view: View, instance: Expanded) -> list[str]:
@@ -261,7 +278,7 @@ def root_disk_pool(devices: Devices) -> str:
     """Return the name of the root disk's storage pool."""
     pool = root_disk(devices)[1].get("pool", "")
     if not pool:
-        raise NodeError(_NO_POOL)
+        raise Invalid(_NO_POOL.format(root_disk(devices)[0]))
     return pool
 
 
@@ -274,7 +291,7 @@ def check_inherited_root_disk(
     inherited = sum(map(is_root, overlay(profiles, {}, new)[1].values()))
     if inherited != 1:
         problem = "none was found" if inherited == 0 else "conflicting devices were found"
-        raise NodeError(f"Update will cause the container to rely on a profile's root disk device but {problem}.")
+        raise Invalid(f"Update will cause the container to rely on a profile's root disk device but {problem}.")
 
 
 def check_root_disk(old: Container, devices: Mapping[str, Mapping[str, str]]) -> None:
@@ -283,5 +300,5 @@ def check_root_disk(old: Container, devices: Mapping[str, Mapping[str, str]]) ->
     if len(pools) != 1 or pools[0] == old.pool:
         return
     if not pools[0]:
-        raise NodeError(_NO_POOL)
-    raise NodeError(f'Cannot update root disk device pool name to "{pools[0]}": use "lxc move --storage" instead')
+        raise Invalid(_NO_POOL.format(root_disk(devices)[0]))
+    raise Invalid(f'Cannot update root disk device pool name to "{pools[0]}": use "lxc move --storage" instead')

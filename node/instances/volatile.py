@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from lxdnode.drivers.config import interface_name, is_true, mac_address
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.store.tables import CLAIMS, Tx
 
@@ -258,7 +258,7 @@ def _with_raw(entries: IdMap, config: Mapping[str, str]) -> IdMap:
     try:
         return idmap.insert(entries, idmap.parse_raw(config.get("raw.idmap", "")))
     except ValueError as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(str(error)) from None
 
 
 def _slots(member: int) -> str:
@@ -294,7 +294,7 @@ def _claim_slots(tx: Tx, id: str, member: int, host: Range, size: int) -> int:
             for slot in wanted:
                 tx.claim(_slots(member), str(slot), CONTAINERS.reference(id))
             return host.base + first * MIN_RANGE_SIZE
-    raise NodeError(_NO_FREE_IDS)
+    raise Invalid(_NO_FREE_IDS)
 
 
 def _release_slots(tx: Tx, id: str, member: int) -> None:

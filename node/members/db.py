@@ -4,9 +4,10 @@ from collections.abc import Iterable
 
 import msgspec
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.node.certificates.records import JOIN_TOKENS
-from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.members.records import (
     CLUSTER,
@@ -41,7 +42,7 @@ def is_clustered(view: View) -> bool:
 def check_clustered(view: View) -> None:
     """Raise Invalid unless clustering is enabled."""
     if not is_clustered(view):
-        raise Invalid('This server is not clustered: run "lxc cluster enable" first')
+        raise Invalid(with_remedy("This server is not clustered", 'Run "lxc cluster enable" first'))
 
 
 def cluster_keypair(view: View) -> KeyPair | None:
@@ -161,7 +162,7 @@ def get_by_name(view: View, name: str) -> Member:
     """
     member = next((m for m in members(view) if m.name == name), None)
     if member is None:
-        raise NotFound(f"Node '{name}' not found")
+        raise not_found("Cluster member", name)
     return member
 
 
@@ -171,10 +172,7 @@ def resolve_target(view: View, name: str) -> int:
     Raises:
         NotFound: There is no such member.
     """
-    try:
-        return get_by_name(view, name).number
-    except NotFound:
-        raise NotFound(f"No cluster member called '{name}'") from None
+    return get_by_name(view, name).number
 
 
 def name_of(view: View, number: int) -> str:
@@ -272,7 +270,7 @@ def bootstrap(tx: Tx, number: int, name: str, address: str, certificate: str) ->
         NodeError: The server is already clustered or has no address.
     """
     if is_clustered(tx):
-        raise NodeError("the node is already part of a cluster")
+        raise NodeError("The member is already part of a cluster")
     if not address:
         raise NodeError("no core.https_address config is set on this node")
     check_name(name)

@@ -15,4 +15,5 @@ MEMBER_KEYS = Table(
         ),
         Key("user.*", extension="clustering_config", doc="Free-form user data"),
     ],
+    invalid='Invalid cluster configuration key "{key}" value: {error}',
 )

@@ -1,20 +1,18 @@
 """Validation and transaction functions for network ACLs, which all projects share like the networks that use them."""
 
-import re
 import uuid
 from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from lxdnode.drivers.config import split_list, without_empty
+from lxdnode.drivers.config import hostname, split_list, without_empty
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
 from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, POLICY_SCHEMA_VERSION, Acl, Network
 from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
-
-_NAME = re.compile("[A-Za-z]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 
 
 def create(tx: Tx, record: Acl) -> None:
@@ -70,7 +68,9 @@ def of_network(view: View, config: Mapping[str, str]) -> list[Acl]:
     """
     names = _names(config)
     if missing := [name for name in names if view.find(ACLS.kind, name) is None]:
-        raise Invalid(f'Network ACL "{missing[0]}" does not exist: create it with "lxc network acl create"')
+        raise Invalid(
+            with_remedy(f'Network ACL "{missing[0]}" does not exist', 'Create it with "lxc network acl create"')
+        )
     return [view.get_by_name(ACLS, name)[1] for name in dict.fromkeys(names)]
 
 
@@ -81,14 +81,20 @@ def _names(config: Mapping[str, str]) -> list[str]:
 def _unused(view: View, name: str, action: str) -> tuple[str, Acl]:
     id, record = view.get_by_name(ACLS, name)
     if networks := sorted(network.name for network in users(view, name).values()):
-        raise Invalid(f'Cannot {action} an ACL that is in use: remove it from "{acl.KEY}" of {", ".join(networks)}')
+        raise Invalid(
+            with_remedy(
+                f"Cannot {action} an ACL that is in use", f'Remove it from "{acl.KEY}" of {", ".join(networks)}'
+            )
+        )
     return id, record
 
 
 def _register(tx: Tx, name: str, id: str) -> None:
-    if not _NAME.fullmatch(name):
-        raise Invalid(f'Invalid ACL name "{name}": use up to 63 letters, digits and hyphens, starting with a letter')
-    tx.register_name(ACLS.kind, name, id, f'The network ACL "{name}" already exists')
+    try:
+        hostname(name)
+    except ValueError as error:
+        raise Invalid(str(error) if name else "Name is required") from None
+    tx.register_name(ACLS.kind, name, id, "The network ACL already exists")
 
 
 def _validated(record: Acl) -> Acl:

@@ -8,7 +8,7 @@ from lxdnode.drivers.config import InvalidKey, without_empty
 from lxdnode.drivers.network import keys
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.node.cluster_resources import db as definition_db
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, error_context
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members.db import hosts, is_clustered, members
 from lxdnode.node.networks import acls, forwards, used_by
@@ -17,7 +17,6 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
-IN_USE = "The network is currently in use"
 _TYPES_SCHEMA_VERSION = 3
 """Older members would create a bridge for a network of any type."""
 
@@ -167,8 +166,8 @@ def rename(tx: Tx, name: str, new: str) -> str:
     id, network = tx.get_by_name(NETWORKS, name)
     check_new(new, network.type, network.config)
     if is_used(tx, name):
-        raise Invalid(IN_USE)
-    tx.register_name(KIND, new, id, f"Network '{new}' already exists")
+        raise Invalid("Network is currently in use")
+    tx.register_name(KIND, new, id, f'Network "{new}" already exists')
     tx.release_name(KIND, name)
     tx.put(NETWORKS, id, msgspec.structs.replace(network, name=new, version=network.version + 1))
     return id
@@ -180,9 +179,10 @@ def remove(tx: Tx, name: str) -> str:
     Raises:
         Invalid: A container or profile uses the network.
     """
-    id, _network = tx.get_by_name(NETWORKS, name)
+    with error_context("Failed loading network"):
+        id, _network = tx.get_by_name(NETWORKS, name)
     if is_used(tx, name):
-        raise Invalid(IN_USE)
+        raise Invalid("The network is currently in use")
     forwards.delete_all(tx, id)
     definition_db.mark_deleting(NOUN, tx, id)
     return id

@@ -12,7 +12,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.inotify import DirectoryWatch
-from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.drivers.network.dnsmasq import StaticLease, dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.drivers.network.network import Network as Bridge
@@ -136,6 +136,6 @@ def _remote_names(view: View, fan: Bridge, member: int) -> Iterator[tuple[str, s
         for address, lease in leases.by_address.items():
             container = view.get(CONTAINERS, lease.container)
             if container is not None and container.member == int(publisher) != member:
-                name = container.qualified_name if is_managed else lease.hostname
+                name = dns_label(container.qualified_name) if is_managed else lease.hostname
                 if name != "*":  # The client sent no name.
                     yield address, name

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 import msgspec
 
 from lxdnode.drivers.config import without_empty
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import forwards
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.node.cluster_resources import db as definition_db
@@ -48,7 +49,12 @@ def create(tx: Tx, network: str, record: Forward) -> str:
     record = msgspec.structs.replace(record, listen_address=address)
     for id, other in tx.all(NETWORKS):
         if tx.get(FORWARDS, record.key, id):
-            raise AlreadyExists(f'A forward for that listen address already exists on the network "{other.name}"')
+            raise AlreadyExists(
+                with_remedy(
+                    "Failed creating forward: A forward for that listen address already exists",
+                    f'It is on the network "{other.name}"',
+                )
+            )
         subnets = (other.config.get(f"ipv{version}.address", "") for version in (4, 6))
         if other.phase != "deleting" and any("/" in subnet and is_within(address, subnet) for subnet in subnets):
             raise Invalid(f'The listen address {address} is in the subnet of the network "{other.name}"')

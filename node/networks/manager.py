@@ -15,10 +15,10 @@ import structlog
 import trio
 
 from lxdnode.drivers.devices.proxy import conntrack
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting, with_remedy
 from lxdnode.drivers.network import addresses, interfaces, leases, underlay
 from lxdnode.drivers.network.allocation import DhcpServer
-from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.drivers.network.dnsmasq import StaticLease, dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.firewall import Policy
 from lxdnode.drivers.network.forwards import translations
@@ -115,7 +115,7 @@ class Networks(ResourceReconciler[Network]):
         parent = part.config.get("parent", "")
         is_new = part.state != "created" or before != part.config
         if is_new and parent not in await trio.to_thread.run_sync(interfaces.names):
-            raise DriverError(f'Parent interface "{parent}" not found')
+            raise InvalidSetting(f'Parent interface "{parent}" not found')
 
     async def remove_from_host(self, record: Network) -> None:
         self._running.pop(record.name, None)  # Otherwise its dnsmasq would be restarted when it exits.
@@ -251,7 +251,7 @@ class Networks(ResourceReconciler[Network]):
         view = self._node.store.view()
         id, record = view.get_by_name(NETWORKS, name)
         if new in await trio.to_thread.run_sync(interfaces.names):
-            raise AlreadyExists(f"Network '{new}' already exists")
+            raise AlreadyExists(f'Network "{new}" already exists')
         old = self._bridge(record)
         renamed = self._bridge(msgspec.structs.replace(record, name=new))
         async with self._node.locks.hold(f"network:{id}", "rename"), Rollback() as undo:
@@ -339,12 +339,19 @@ class Networks(ResourceReconciler[Network]):
 
 def _bridge_record(view: View, name: str) -> Network:
     if (record := find_bridge(view, name)) is None:
-        raise NotFound("Leases not found: only managed networks of type bridge have DHCP leases")
+        raise NotFound(
+            with_remedy(
+                "Failed loading network: Network not found", "Only managed networks of type bridge have DHCP leases"
+            )
+        )
     return record
 
 
 def _render_lease(lease: Lease, project: str, location: str) -> dict[str, str]:
-    return asdict(lease) | {"hostname": lease.hostname.removeprefix(qualify(project, "")), "location": location}
+    return asdict(lease) | {
+        "hostname": lease.hostname.removeprefix(dns_label(qualify(project, ""))),
+        "location": location,
+    }
 
 
 def _close_removed_forwards(before: Policy, after: Policy) -> None:

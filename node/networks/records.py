@@ -80,8 +80,8 @@ NOUN = ResourceType(
     KIND,
     ANY_TYPE,
     ErrorMessages(
-        already_defined="The network already defined on node {member}",
-        not_pending="network is not in pending state",
+        already_defined='The network is already defined on member "{member}"',
+        not_pending="Network is not in pending state",
         not_defined_on_members="Network not defined on nodes: {members}",
         already_exists="The network already exists",
     ),

@@ -12,8 +12,17 @@ from typing import Any, Literal
 import structlog
 import trio
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.auth.identity import Caller, current_requestor
-from lxdnode.node.errors import Invalid, NotFound, Unavailable, error_message, first_exception, is_internal_error
+from lxdnode.node.errors import (
+    Invalid,
+    Unavailable,
+    error_fields,
+    error_message,
+    first_exception,
+    is_internal_error,
+    not_found,
+)
 from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations import cancellation
@@ -126,7 +135,7 @@ class Operation:
             "resources": _with_instances(self.resources),
             "metadata": self.metadata,
             "may_cancel": self.may_cancel,
-            "err": self.err,
+            **error_fields("err", self.err),
             "location": self.location,
         }
 
@@ -164,7 +173,7 @@ class Operation:
             Invalid: The operation is not running or cannot be cancelled.
         """
         if self.status != RUNNING:
-            raise Invalid("Only running operations can be cancelled: this operation has ended")
+            raise Invalid(with_remedy("Only running operations can be cancelled", "This operation has ended"))
         if not self.may_cancel:
             raise Invalid("This operation can't be cancelled")
         self.status = CANCELLING
@@ -382,7 +391,7 @@ class Operations:
         """
         operation = self._results[id][0] if id in self._results else self._known.get(id)
         if operation is None or (projects is not None and operation.project not in projects):
-            raise NotFound(f"Operation '{id}' not found")
+            raise not_found("Operation", id)
         return operation
 
     def all(self) -> list[Operation]:

@@ -9,7 +9,8 @@ from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
-from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError
+from lxdnode.drivers.errors import with_remedy
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.records import CONTAINERS, Container, expand, profile_users
 from lxdnode.node.networks.records import find_network
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
@@ -23,11 +24,11 @@ Devices = Mapping[str, Mapping[str, str]]
 def check_name(name: str) -> None:
     """Raise Invalid if a profile name is empty, is "." or "..", or contains a slash or a control character."""
     if not name:
-        raise Invalid('No name provided: set "name" in the request body')
+        raise Invalid(with_remedy("No name provided", 'Set "name" in the request body'))
     if "/" in name:
         raise Invalid("Profile names may not contain slashes")
     if name in (".", "..") or any(character < " " for character in name):
-        raise Invalid(f"Invalid profile name '{name}'")
+        raise Invalid(f'Invalid profile name "{name}"')
 
 
 def check_content(profile: Profile, previous: Profile) -> None:
@@ -65,7 +66,7 @@ def create(tx: Tx, profile: Profile) -> str:
         raise Invalid(str(error)) from None
     check_has_feature(tx, profile.project, PROFILES_FEATURE)
     if tx.find(KIND, profile.name, profile.project) is not None:
-        raise Invalid("The profile already exists")
+        raise Invalid(f'Error inserting "{profile.name}" into database: The profile already exists')
     id = str(uuid.uuid4())
     tx.register_name(KIND, profile.name, id, project=profile.project)
     tx.put(PROFILES, id, profile)
@@ -73,17 +74,14 @@ def create(tx: Tx, profile: Profile) -> str:
 
 
 def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[str, str], devices: Devices) -> str:
-    """Replace a profile's description, configuration and devices, and return its ID.
-
-    As in LXD, invalid content results in status 500 rather than 400.
-    """
+    """Replace a profile's description, configuration and devices, and return its ID."""
     id, profile = tx.get_by_name(PROFILES, name, project)
     changed = _with_content(msgspec.structs.replace(profile, description=description), config, devices)
     try:
         check_content(changed, profile)
         _check_nics(tx, changed.devices, profile.devices)
     except ValueError as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(str(error)) from None
     if changed != profile:
         tx.put(PROFILES, id, changed)
     if changed.devices != profile.devices:
@@ -92,7 +90,7 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
 
 
 def _check_root_disks(tx: Tx, id: str) -> None:
-    """Raise NodeError if a profile change would remove an inherited root disk or move it to another pool.
+    """Raise Invalid if a profile change would remove an inherited root disk or move it to another pool.
 
     Containers with a local root disk are skipped. Their errors are reported after the change is saved.
     """
@@ -106,7 +104,7 @@ def _check_root_disks(tx: Tx, id: str) -> None:
         except ValueError:
             pool = ""
         if pool != container.pool:
-            raise NodeError("At least one container relies on this profile's root disk device.")
+            raise Invalid("At least one instance relies on this profile's root disk device")
 
 
 def containers_using(view: View, id: str) -> list[tuple[str, Container]]:
@@ -124,11 +122,11 @@ def _with_content(profile: Profile, config: Mapping[str, str], devices: Devices)
 def rename(tx: Tx, project: str, name: str, new: str) -> None:
     """Rename a profile."""
     if name == DEFAULT:
-        raise Forbidden("The 'default' profile cannot be renamed")
+        raise Forbidden('The "default" profile cannot be renamed')
     check_name(new)
     id, profile = tx.get_by_name(PROFILES, name, project)
     if tx.find(KIND, new, project) is not None:
-        raise AlreadyExists(f"Name '{new}' already in use")
+        raise AlreadyExists(f'Name "{new}" already in use')
     tx.release_name(KIND, name, project)
     tx.register_name(KIND, new, id, project=project)
     tx.put(PROFILES, id, msgspec.structs.replace(profile, name=new))
@@ -137,9 +135,9 @@ def rename(tx: Tx, project: str, name: str, new: str) -> None:
 def remove(tx: Tx, project: str, name: str) -> None:
     """Delete a profile that is not in use."""
     if name == DEFAULT:
-        raise Forbidden("The 'default' profile cannot be deleted")
+        raise Forbidden('The "default" profile cannot be deleted')
     id, _profile = tx.get_by_name(PROFILES, name, project)
     if tx.users(PROFILES.reference(id)):
-        raise Invalid("Profile is currently in use: remove it from its containers first")
+        raise Invalid(with_remedy("Profile is currently in use", "Remove it from its containers first"))
     tx.release_name(KIND, name, project)
     tx.delete(PROFILES, id)

@@ -17,6 +17,8 @@ from lxdnode.drivers.config import (
     is_true,
     memory,
     one_of,
+    only_for,
+    only_off,
     priority,
     size,
     uint32,
@@ -57,7 +59,7 @@ def _uuid(value: str) -> None:
         if value:
             uuid.UUID(value)
     except ValueError:
-        raise ValueError(f"Invalid UUID: {value}") from None
+        raise ValueError("Invalid UUID") from None
 
 
 def _one_line(value: str) -> None:
@@ -321,12 +323,25 @@ CONTAINER_KEYS = Table(
         *(Key(name, doc="State of LXD that may come with a backup or migration; not used") for name in _LXD_STATE),
         *(Key(name, live=True, doc="For virtual machines only") for name in _VM_ONLY),
     ],
-    unsupported={
-        "security.syscalls.intercept.bpf": "Interception of bpf",
-        "security.syscalls.intercept.bpf.*": "Interception of bpf",
-        "security.syscalls.intercept.mount": "Interception of mount",
-        "security.syscalls.intercept.mount.*": "Interception of mount",
-    },
+    ignored=[
+        only_off("Interception of bpf", "security.syscalls.intercept.bpf"),
+        only_off("Interception of mount", "security.syscalls.intercept.mount"),
+        only_off("Interception of sysinfo", "security.syscalls.intercept.sysinfo"),
+        only_off("BPF delegation", "security.delegate_bpf"),
+        only_off("Managing volumes through /dev/lxd", "security.devlxd.management.volumes"),
+        only_off("Protection from being started", "security.protection.start"),
+        only_off("Restarting after a crash", "boot.autorestart"),
+        only_off("Loading modules on demand", "linux.kernel_modules.load", off="boot"),
+        only_off("Ubuntu Pro", "ubuntu_pro.guest_attach", off="off"),
+        *only_for("the interception of bpf", "security.syscalls.intercept.bpf.devices", kind=boolean),
+        *only_for("the interception of mount", "security.syscalls.intercept.mount.shift", kind=boolean),
+        *only_for(
+            "the interception of mount",
+            "security.syscalls.intercept.mount.allowed",
+            "security.syscalls.intercept.mount.fuse",
+        ),
+        *only_for("virtual machines", "limits.cpu.pin_strategy", "volatile.uuid.generation"),
+    ],
 )
 """All configuration keys of a container. A profile accepts the same keys, except `volatile.*` and `image.*`."""
 
@@ -340,7 +355,7 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
     for name in sorted(config) if profile else ():
         for kind in ("volatile", "image"):
             if name.startswith(f"{kind}."):
-                raise InvalidKey(f"{kind.capitalize()} keys can only be set on containers.")
+                raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
     _check_sysctls(config)
     CONTAINER_KEYS.validate(config)
     _check_allowance(config.get("limits.cpu.allowance", ""))

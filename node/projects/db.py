@@ -8,7 +8,8 @@ from urllib.parse import quote
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, split_list, without_empty
-from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
+from lxdnode.drivers.errors import with_remedy
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
@@ -36,17 +37,26 @@ from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,39}")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,62}")
 """A project's name becomes part of the DNS name, the volume name and the AppArmor profile of each container."""
+_FORBIDDEN_CHARACTERS = {"/": "slashes", " ": "spaces", "_": "underscores", "'": "quotes", '"': "quotes"}
 
 
 def check_name(name: str) -> None:
     """Raise Invalid if a name cannot be used for a project."""
     if not name:
-        raise Invalid('No name provided: set "name" in the request body')
+        raise Invalid(with_remedy("No name provided", 'Set "name" in the request body'))
+    for character, plural in _FORBIDDEN_CHARACTERS.items():
+        if character in name:
+            raise Invalid(f"Project names may not contain {plural}")
+    if name == "*":
+        raise Invalid("Reserved project name")
+    if name in (".", ".."):
+        raise Invalid(f'Invalid project name "{name}"')
     if not _NAME.fullmatch(name):
         raise Invalid(
-            f"Invalid project name {name!r}: use at most 40 letters, digits and hyphens, and do not start with a hyphen"
+            f"Invalid project name {name!r}: use at most 63 letters, digits, dots and hyphens, and start with a letter "
+            "or digit"
         )
 
 
@@ -66,7 +76,8 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
     _check_pool_keys(tx, project.config)
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
     id = str(uuid.uuid4())
-    _register_name(tx, name, id)
+    with error_context(f'Failed creating project "{name}": Failed adding database record'):
+        _register_name(tx, name, id, 'This "projects" entry already exists')
     tx.put(PROJECTS, id, project)
     if project.has(PROFILES_FEATURE):
         _add_default_profile(tx, _new_default_profile(name))
@@ -81,7 +92,7 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
     old = get_project(tx, name)
     new = msgspec.structs.replace(old, description=description, config=without_empty(config))
     if name == DEFAULT_PROJECT:  # Clients that replace the whole configuration omit these keys.
-        features = {key: value for key, value in old.config.items() if key.startswith("features.")}
+        features = {key: value for key, value in old.config.items() if key in (*FEATURES, NETWORKS_FEATURE)}
         new = msgspec.structs.replace(new, config=features | new.config)
     _check_config(new)
     if new == old:
@@ -91,8 +102,9 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
     if changed := [key for key in (*FEATURES, NETWORKS_FEATURE) if old.has(key) != new.has(key)]:
         if name == DEFAULT_PROJECT:
-            raise Invalid(f'"{changed[0]}" cannot be disabled for the default project')
-        _check_empty(tx, name, f'Cannot change "{changed[0]}" of project "{name}"')
+            raise Invalid("You can't change the features of the default project")
+        verb = "enabled" if new.has(changed[0]) else "disabled"
+        _check_empty(tx, name, f'Project feature "{changed[0]}" cannot be {verb} on non-empty projects')
     tx.put(PROJECTS, _id(tx, name), new)
     if PROFILES_FEATURE in changed:
         if new.has(PROFILES_FEATURE):
@@ -109,8 +121,8 @@ def rename(tx: Tx, name: str, new: str) -> None:
         raise Forbidden("The 'default' project cannot be renamed")
     check_name(new)
     project, id = get_project(tx, name), _id(tx, name)
-    _register_name(tx, new, id)
-    _check_empty(tx, name, f'Cannot rename project "{name}"')
+    _register_name(tx, new, id, f'A project named "{new}" already exists')
+    _check_empty(tx, name, "Only empty projects can be renamed")
     tx.release_name(KIND, name)
     tx.put(PROJECTS, id, msgspec.structs.replace(project, name=new))
     if profile := _remove_default_profile(tx, name):
@@ -123,8 +135,9 @@ def remove(tx: Tx, name: str) -> None:
     """Delete an empty project and its default profile."""
     if name == DEFAULT_PROJECT:
         raise Forbidden("The 'default' project cannot be deleted")
-    id = _id(tx, name)
-    _check_empty(tx, name, f'Cannot delete project "{name}"')
+    with error_context(f'Fetch project "{name}"'):
+        id = _id(tx, name)
+    _check_empty(tx, name, "Only empty projects can be removed")
     _remove_default_profile(tx, name)
     tx.release_name(KIND, name)
     tx.delete(PROJECTS, id)
@@ -150,7 +163,7 @@ def _check_empty(tx: Tx, name: str, refusal: str) -> None:
     if left := [url for url in used_by(tx, name) if url != profile_url(name, DEFAULT_PROFILE)]:
         shown = ", ".join(url.partition("?")[0].removeprefix("/1.0/") for url in left[:5])
         more = f" and {len(left) - 5} more" if len(left) > 5 else ""
-        raise Invalid(f"{refusal}: it is not empty. First delete or move {shown}{more}")
+        raise Invalid(with_remedy(refusal, f"It is not empty. First delete or move {shown}{more}"))
 
 
 def _check_config(project: Project) -> None:
@@ -184,9 +197,9 @@ def _id(view: View, name: str) -> str:
     return str(project_id(view, name))
 
 
-def _register_name(tx: Tx, name: str, id: str) -> None:
+def _register_name(tx: Tx, name: str, id: str, taken: str) -> None:
     if find_project(tx, name) is not None:
-        raise AlreadyExists(f"Project '{name}' already exists")
+        raise AlreadyExists(taken)
     tx.register_name(KIND, name, id)
 
 

@@ -3,7 +3,7 @@
 import re
 from dataclasses import replace
 
-from lxdnode.drivers.config import Key, Table, boolean, one_of, size, split_list, uint32
+from lxdnode.drivers.config import Key, Table, boolean, one_of, only_for, size, split_list, uint32
 from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.settings.keys import SERVER_KEYS
 
@@ -148,5 +148,13 @@ PROJECT_KEYS = Table(
         ),
         _restriction("virtual-machines.lowlevel", "Keys such as `raw.qemu`, which have no effect on containers"),
         Key("user.*", doc="Free-form user data"),
+    ],
+    invalid='Invalid project configuration key "{key}" value: {error}',
+    ignored=[
+        *only_for("network zones", "features.networks.zones", kind=boolean),
+        *only_for("network zones", "restricted.networks.zones"),
+        *only_for("storage buckets", "features.storage.buckets", kind=boolean),
+        *only_for("OVN networks", "restricted.networks.subnets", "restricted.networks.uplinks"),
+        *only_for("OVN networks", "limits.networks.uplink_ips.*", kind=uint32),
     ],
 )

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from urllib.parse import parse_qsl, quote
 
 from lxdnode.drivers.config import is_true
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NodeError, NotFound, not_found
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Record, Table, View, names_group
 
 
@@ -89,7 +89,7 @@ def get_project(view: View, name: str) -> Project:
 
 def project_not_found(name: str) -> NotFound:
     """Return the error for a project that does not exist."""
-    return NotFound(f"Project '{name}' not found")
+    return not_found("Project", name)
 
 
 def project_names(view: View) -> list[str]:

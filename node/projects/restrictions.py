@@ -11,6 +11,7 @@ from pathlib import Path
 from lxdnode.drivers.config import Key, Table, is_false, is_true, parse_integer, split_list
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network
+from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
 from lxdnode.drivers.storage.keys import without_unsafe_options
@@ -209,6 +210,15 @@ KEY_RULES = {
         security.syscalls.intercept.mount security.syscalls.intercept.setxattr
         """,
     ),
+    # Ignored keys. Another value, which only an import can bring, counts as low-level.
+    **_declare(
+        _KeyRule(LOWLEVEL, _if_true),
+        """
+        boot.autorestart security.delegate_bpf security.devlxd.management.volumes security.protection.start
+        security.syscalls.intercept.mount.shift security.syscalls.intercept.sysinfo
+        """,
+    ),
+    **_declare(_KeyRule(), "limits.cpu.pin_strategy ubuntu_pro.guest_attach"),
     "boot.autostart.delay": _KeyRule(
         LOWLEVEL, _is_long_delay, f"Delays of more than {_MAX_AUTOSTART_DELAY} seconds are forbidden"
     ),
@@ -426,5 +436,5 @@ def _check_device(view: View, project: Project, rule: _DeviceRule, device: Devic
     rule.check(view, project, device)
     if _setting(project, rule.restriction) != "allow":
         for key in sorted(device.keys() - rule.managed_keys - {"type"}):
-            if not key.startswith("user."):
+            if not key.startswith("user.") and not DEVICE_TYPES[device["type"]].table.ignores(key):
                 raise _Violation(f'Use of "{key}" is forbidden', rule.restriction)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import urlsplit
 
-from lxdnode.drivers.config import Key, Table, accepts, between, boolean, is_true, parse_integer
+from lxdnode.drivers.config import Key, Table, accepts, between, boolean, is_true, only_for, only_off, parse_integer
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.storage.keys import check_expiry
@@ -457,6 +457,24 @@ SERVER_KEYS = Table(
             )
             for key, directory in DAEMON_STORAGE.items()
         ),
+        Key("user.*", live=True, doc="Free text"),
+    ],
+    unsupported={
+        "acme.*": "ACME",
+        "core.bgp_address": "BGP",
+        "core.dns_address": "The network zones feature",
+        "core.storage_buckets_address": "The storage buckets feature",
+        "loki.*": "Loki",
+        "oidc.*": "OIDC",
+        "rbac.*": "RBAC",
+    },
+    ignored=[
+        only_off("The syslog socket", "core.syslog_socket"),
+        only_off("Naming host interfaces by MAC address", "instances.nic.host_name", off="random"),
+        *only_for("ACME", "acme.agree_tos", kind=_boolean),
+        *only_for("BGP", "core.bgp_asn", "core.bgp_routerid"),
+        *only_for("OVN networks", "network.ovn.integration_bridge", "network.ovn.northbound_connection"),
+        *only_for("virtual machines", "instances.migration.stateful", kind=_boolean),
     ],
 )
 BOOLEAN_KEYS = frozenset(
@@ -488,6 +506,8 @@ METRICS_ADDRESS = "core.metrics_address"
 METRICS_AUTHENTICATION = "core.metrics_authentication"
 EXTRA_KEYS = frozenset(
     {
+        *(key.name for key in SERVER_KEYS.ignored),
+        "user.*",
         "cluster.max_standby",
         HEALING_BOOT_GRACE,
         HEALING_RESTART_GRACE,

@@ -51,7 +51,7 @@ def reserve(tx: Tx, pool: tuple[str, Pool], id: str, renamed: Volume) -> None:
         NodeError: The name would give the volume the same path as another one.
     """
     release(tx, pool[0], id)
-    register(tx, pool, id, renamed, f"Name '{renamed.name}' already in use")
+    register(tx, pool, id, renamed, "Volume by that name already exists")
     tx.register_name(_RESERVED_NAME_BY_ID, id, renamed.name)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, is_false, parse_size, without_empty
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import FILES
 from lxdnode.node.cluster_resources import db as definition_db
@@ -19,23 +19,22 @@ from lxdnode.node.store.tables import Tx, View
 
 
 def check(pool: Pool) -> None:
-    """Validate a new pool's name, driver and configuration, with LXD's messages and status codes.
+    """Validate a new pool's name, driver and configuration, with LXD's messages.
 
     Raises:
-        Invalid: The name is missing or invalid, or the driver is missing.
-        NodeError: The driver or a configuration key is invalid.
+        Invalid: The name, the driver or a configuration key is missing or invalid.
     """
     if not pool.name:
-        raise Invalid('No name provided: set "name" in the request body')
+        raise Invalid(with_remedy("No name provided", 'Set "name" in the request body'))
     if "/" in pool.name or pool.name in (".", ".."):
         raise Invalid("Storage pool names may not contain slashes")
     if not pool.driver:
-        raise Invalid("No driver provided: set the storage pool's driver, such as dir or btrfs")
+        raise Invalid(with_remedy("No driver provided", "Set the storage pool's driver, such as dir or btrfs"))
     try:
         registry.find(pool.driver)
         keys.check_pool(pool.driver, pool.config)
     except (InvalidKey, DriverError) as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(str(error)) from None
 
 
 def define(tx: Tx, pool: Pool, member: int) -> None:
@@ -44,7 +43,7 @@ def define(tx: Tx, pool: Pool, member: int) -> None:
     id = tx.find(KIND, pool.name)
     known = tx.get(POOLS, id) if id else None
     if known is not None and known.driver != pool.driver:
-        raise NodeError("pool already exists with a different driver")
+        raise NodeError("Storage pool already exists with a different driver")
     definition_db.define(NOUN, tx, msgspec.structs.replace(pool, config={}), member, pool.config)
 
 
@@ -75,8 +74,7 @@ def replace(
     `config` has the form that `visible_config` returns.
 
     Raises:
-        Invalid: A key is invalid.
-        NodeError: A key cannot be changed.
+        Invalid: A key is invalid or cannot be changed.
     """
     pool = tx.get(POOLS, id)
     if pool is None:
@@ -113,10 +111,10 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
     except InvalidKey as error:
         raise Invalid(str(error)) from None
     if fixed := keys.immutable_pool_keys(pool.driver, changed):
-        raise NodeError(f'The [{" ".join(fixed)}] properties cannot be changed for "{pool.driver}" storage pools')
+        raise Invalid(f'The [{" ".join(fixed)}] properties cannot be changed for "{pool.driver}" storage pools')
     if "lvm.thinpool_name" in changed and is_false(old.get("lvm.use_thinpool")):
         message = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'
-        raise NodeError(f'The LVM storage pool "{pool.name}" {message}')
+        raise Invalid(f'The LVM storage pool "{pool.name}" {message}')
     if "size" in changed:
         if not old.get("source", "").endswith(f"/{FILES}/{pool.name}.img"):
             raise Invalid(
@@ -149,10 +147,13 @@ def remove(tx: Tx, name: str) -> str:
     id, _pool = tx.get_by_name(POOLS, name)
     volumes = list(tx.all(VOLUMES, id))
     if any(volume.kind == "custom" for _id, volume in volumes) or tx.users(POOLS.reference(id)):
-        raise Invalid(f'storage pool "{name}" has volumes attached to it')
+        raise Invalid(with_remedy("The storage pool is currently in use", "It has volumes attached to it"))
     if using := profiles_using(tx, name):
         raise Invalid(
-            "\n".join([f'Storage pool "{name}" has profiles using it:', *(qualify(*profile) for profile in using)])
+            with_remedy(
+                "The storage pool is currently in use",
+                f"It has profiles using it: {', '.join(qualify(*profile) for profile in using)}",
+            )
         )
     for volume_id, _volume in volumes:
         volumes_db.delete_records(tx, id, volume_id)

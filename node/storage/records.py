@@ -120,10 +120,10 @@ NOUN = ResourceType(
     KIND,
     keys.POOL,
     ErrorMessages(
-        already_defined="The storage pool already defined on node {member}",
-        not_pending="pool is not in pending state",
+        already_defined='The storage pool already defined on member "{member}"',
+        not_pending="Storage pool is not in pending state",
         not_defined_on_members="Pool not defined on nodes: {members}",
-        already_exists="The storage pool already exists",
+        already_exists="The storage pool already exists: The record already exists",
     ),
     existing_data_key=RECOVER,
 )

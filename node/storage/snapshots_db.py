@@ -11,7 +11,7 @@ import msgspec
 
 from lxdnode.drivers.storage.block_volume_files import size_of
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, not_found
 from lxdnode.node.projects import restrictions
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
@@ -24,7 +24,7 @@ def check_name(name: str) -> None:
     if not name:
         raise Invalid("Snapshot name must not be empty")
     if "/" in name:
-        raise Invalid("Snapshot names may not contain slashes")
+        raise Invalid('Invalid snapshot name: Cannot contain "/"')
     if name in (".", "..") or re.search(r"[\x00-\x1f\x7f]", name) or len(name.encode()) > 255:
         raise Invalid(f"Invalid snapshot name: {name!r}")
 
@@ -44,7 +44,7 @@ def find(view: View, volume: str, name: str) -> tuple[str, VolumeSnapshot]:
     for id, snapshot in list_snapshots(view, volume).items():
         if snapshot.name == name:
             return id, snapshot
-    raise NotFound(f"Snapshot '{name}' of volume '{volumes_db.locate(view, volume)[1].name}' not found")
+    raise not_found("Storage pool volume", f"{volumes_db.locate(view, volume)[1].name}/{name}")
 
 
 def volume_with_snapshots(view: View, pool_id: str, volume: str) -> Iterator[Volume]:

@@ -47,7 +47,7 @@ def check_name_available(view: View, volume: str, name: str) -> None:
     if name in ("", ".", ".."):
         raise Invalid(f"Invalid backup name: {name!r}")
     if has(view, volume, name):
-        raise AlreadyExists(f'Backup "{name}" already exists')
+        raise AlreadyExists(f'Backup "{volumes_db.locate(view, volume)[1].name}/{name}" already exists')
 
 
 def reserve(tx: Tx, volume: str, id: str, backup: VolumeBackup) -> None:

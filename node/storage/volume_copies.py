@@ -17,7 +17,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import Invalid, NotFound, NotImplementedHere
+from lxdnode.node.errors import Invalid, NotImplementedHere, not_found
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
@@ -115,7 +115,7 @@ class VolumeCopies:
         name, _, snapshot = name.partition("/")
         holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, pool)[0], project, name)
         if not holders:
-            raise NotFound(f"Volume '{name}' not found")
+            raise not_found("Storage pool volume", name)
         if self._node.member not in holders:
             raise NotImplementedHere(
                 f"Volume {name} is on another member: select that member with --target, or migrate the volume"

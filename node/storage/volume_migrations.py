@@ -173,7 +173,7 @@ def drop_unsupported_keys(target: CopyTarget, driver: str, *, has_quotas: bool =
     LXD drops unsupported keys too, because the client sends all keys of the source.
     """
     volume = target.volume
-    known = _validated_config(driver, volume.config, f"Volume {volume.name}", has_quotas)
+    known = _validated_config(driver, volume.config, volume.name, has_quotas)
     if left_out := sorted(key for key, value in volume.config.items() if known.get(key) != value):
         logger.warning("dropping unsupported or unsafe volume configuration", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
@@ -187,9 +187,9 @@ def _validated_config(driver: str, config: Mapping[str, str], owner: str, has_qu
     """
     known = keys.without_unsafe_options(keys.known_volume_keys(driver, config, has_quotas=has_quotas))
     try:
-        keys.check_volume(driver, known)
+        keys.check_volume(driver, known, owner)
     except InvalidKey as error:
-        raise NodeError(f"{owner}: {error}") from None
+        raise NodeError(str(error)) from None
     return known
 
 
@@ -223,7 +223,7 @@ def validated_snapshots(
     records, now, created_at = [], time.time(), 0.0
     for snapshot in snapshots:
         snapshots_db.check_name(snapshot.name)
-        config = _validated_config(driver, snapshot.config, f"Snapshot {snapshot.name}", has_quotas)
+        config = _validated_config(driver, snapshot.config, snapshot.name, has_quotas)
         created_at = max(min(snapshot.created_at or now, now), created_at + _MIN_SNAPSHOT_SPACING)
         expires_at = max(snapshot.expires_at, 0)
         records.append(msgspec.structs.replace(snapshot, config=config, created_at=created_at, expires_at=expires_at))

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, without_empty
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
 from lxdnode.node.instances.records import KIND as CONTAINER
@@ -48,7 +49,7 @@ def check_type(kind: str) -> VolumeKind:
     try:
         converted: VolumeKind = msgspec.convert(kind, VolumeKind)
     except msgspec.ValidationError:
-        raise Invalid("invalid storage volume type name: use custom, container or image") from None
+        raise Invalid(with_remedy("Invalid storage volume type name", "Use custom, container or image")) from None
     return converted
 
 
@@ -57,14 +58,14 @@ def check_content_type(kind: str) -> ContentType:
     try:
         converted: ContentType = msgspec.convert(kind or "filesystem", ContentType)
     except msgspec.ValidationError:
-        raise Invalid(f'Invalid volume content type name "{kind}": use filesystem or block') from None
+        raise Invalid(with_remedy("Invalid volume content type name", "Use filesystem or block")) from None
     return converted
 
 
 def check_new(kind: str, name: str) -> None:
     """Raise Invalid unless a type and name are acceptable for a new custom volume."""
     if not name:
-        raise Invalid('No name provided: set "name" in the request body')
+        raise Invalid(with_remedy("No name provided", 'Set "name" in the request body'))
     if "/" in name or name in (".", ".."):
         raise Invalid("Storage volume names may not contain slashes")
     if re.fullmatch(r"\..*\.(fresh|before)", name):
@@ -72,7 +73,7 @@ def check_new(kind: str, name: str) -> None:
     if not kind:
         raise Invalid("You must provide a storage volume type of the storage volume")
     if kind != "custom":
-        raise Invalid(f"Currently not allowed to create storage volumes of type {kind}")
+        raise Invalid(f'Currently not allowed to create storage volumes of type "{kind}"')
 
 
 def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
@@ -164,9 +165,9 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
         drivers = " or ".join(block_volume_files.DRIVERS)
         raise Invalid(f'Block volumes require a pool with driver {drivers}: "{pool.name}" uses {pool.driver}')
     try:
-        keys.check_volume(volume.keys_of(pool.driver), volume.config)
+        keys.check_volume(volume.keys_of(pool.driver), volume.config, f"{volume.project}_{volume.name}")
     except InvalidKey as error:
-        raise NodeError(str(error)) from None
+        raise Invalid(str(error)) from None
     id = str(uuid.uuid4())
     try:
         name_reservations.register(tx, (pool_id, pool), id, volume, "")
@@ -194,8 +195,7 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
     The on-disk ID map keys are kept if omitted, because the files would otherwise be shifted twice.
 
     Raises:
-        Invalid: A key is invalid, or schedules snapshots of a volume that the daemon uses.
-        NodeError: A key cannot be changed.
+        Invalid: A key is invalid, cannot be changed, or schedules snapshots of a volume that the daemon uses.
     """
     pool_id, record = pool
     volume = get(tx, pool_id, id)
@@ -205,7 +205,7 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
         check_not_reserved(volume)
     changed = msgspec.structs.replace(volume, description=description, config=new)
     if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running_containers(tx, record.name, volume))):
-        raise NodeError(f"Cannot modify shifting with running instances using the volume: stop {names}")
+        raise Invalid(f"Cannot modify shifting with running instances using the volume: stop {names}")
     tx.put(VOLUMES, id, changed, pool_id)
 
 
@@ -220,7 +220,7 @@ def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, 
     id = tx.find(CONTAINER, name, project)
     container = tx.get(CONTAINERS, id) if id else None
     if id is None or container is None or container.pool != pool.name:
-        raise NotFound(f"Volume '{name}' not found")
+        raise not_found("Storage pool volume", name)
     new = without_empty(config)
     volume = Volume(name=name, member=container.member, kind="container", config=container.volume)
     _check_change(pool.driver, volume, new)
@@ -230,18 +230,18 @@ def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, 
 def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
     changed = {key for key in volume.config.keys() | new.keys() if volume.config.get(key) != new.get(key)}
     if volume.kind == "container" and "size" in changed:
-        raise NodeError(
+        raise Invalid(
             f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: set the '
             f"size on the root disk device (lxc config device set {volume.name} root size=...)"
         )
     if volume.kind != "custom" and (rejected := sorted(new.keys() & keys.CUSTOM_ONLY)):
         raise Invalid(f"the key {rejected[0]} can be used with custom storage volumes only")
     try:
-        keys.check_volume(driver, new)
+        keys.check_volume(driver, new, f"{volume.project}_{volume.name}")
     except InvalidKey as error:
         raise Invalid(str(error)) from None
     if fixed := keys.immutable_volume_keys(driver, changed):
-        raise NodeError(f'The [{" ".join(fixed)}] properties cannot be changed for "{driver}" storage volumes')
+        raise Invalid(f'The [{" ".join(fixed)}] properties cannot be changed for "{driver}" storage volumes')
     check_not_shrunk(volume, new)
 
 
@@ -290,7 +290,7 @@ def rename(tx: Tx, pool: tuple[str, Pool], id: str, name: str) -> None:
     check_renamable(tx, record.name, volume)
     renamed = msgspec.structs.replace(volume, name=name)
     name_reservations.release(tx, pool_id, id)
-    name_reservations.register(tx, pool, id, renamed, f"Name '{name}' already in use")
+    name_reservations.register(tx, pool, id, renamed, ALREADY_EXISTS)
     tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
     tx.put(VOLUMES, id, renamed, pool_id)
     _rewrite_users(tx, record.name, volume, record.name, name)
@@ -305,9 +305,7 @@ def change_member(tx: Tx, pool_id: str, id: str, member: int) -> None:
     volume = get(tx, pool_id, id)
     moved = msgspec.structs.replace(volume, member=member)
     name_reservations.release(tx, pool_id, id)
-    tx.register_name(
-        name_index(pool_id, moved), volume.name, id, f"Name '{volume.name}' already in use", project=volume.project
-    )
+    tx.register_name(name_index(pool_id, moved), volume.name, id, ALREADY_EXISTS, project=volume.project)
     tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
     tx.put(VOLUMES, id, moved, pool_id)
 
@@ -346,7 +344,7 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
     """
     check_not_reserved(volume)
     if _running_containers(view, pool, volume):
-        raise NodeError("Volume is still in use by running containers")
+        raise NodeError("Volume is still in use by running instances")
     profiles = _using_profiles(view, pool, volume)
     if profiles and len(ids_by_member(view, view.get_by_name(POOLS, pool)[0], volume.project, volume.name)) > 1:
         raise Invalid(
@@ -376,7 +374,7 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
     volume = get(tx, pool_id, id)
     check_not_reserved(volume)
     if volume.kind == "custom" and used_by(tx, record.name, volume):
-        raise Invalid("The storage volume is still in use by containers or profiles")
+        raise Invalid(with_remedy("The storage volume is still in use", "Detach it from its containers and profiles"))
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting"), pool_id)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.raft.fsm.state import RawRecord, State
 from lxdnode.raft.fsm.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction, creation_index, new_id
 
@@ -137,6 +137,8 @@ def names_group(kind: str, project: str = DEFAULT_PROJECT) -> str:
     return f"{project}/{kind}"
 
 
+_NOUNS = {"container": "Instance", "network_acl": "Network ACL", "pool": "Storage pool"}
+"""LXD's names for object types, where they differ from the kind."""
 _BATCH_SIZE = 200
 MAX_RECORD_EXPECTS = 1000
 """A transaction that has read more records of one group requires the whole group to be unchanged instead. Listing
@@ -191,7 +193,7 @@ class View:
         id = self.find(table.kind, name, project)
         record = None if id is None else self.get(table, id)
         if id is None or record is None:
-            raise NotFound(f"{table.kind.replace('_', ' ').capitalize()} '{name}' not found")
+            raise not_found(_NOUNS.get(table.kind) or table.kind.replace("_", " ").capitalize(), name)
         return id, record
 
     def in_project(self, table: Table[R], project: str) -> Iterator[tuple[str, R]]:

@@ -113,7 +113,7 @@ async def test_pack_preserves_sparse_files(volume: Path, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("compressor", ["no-such-tool", "/bin/gzip"])
 async def test_compressor_must_be_a_name_on_path(volume: Path, compressor: str) -> None:
-    with pytest.raises(DriverError, match="executable file not found in"):
+    with pytest.raises(DriverError, match="Invalid compression algorithm"):
         await packed(volume, compressor)
 
 

@@ -33,6 +33,11 @@ class ApiError(Exception):
         self.code = code
 
 
+def error_text(failure: dict[str, Any]) -> str:
+    """Return the message of an error response or a failed operation, followed by its remedy."""
+    return ". ".join(failure[field] for field in ("error", "err", "remedy") if failure.get(field))
+
+
 class UnixConnection(HTTPConnection):
     """An HTTP connection over a Unix socket."""
 
@@ -227,12 +232,12 @@ class Daemon:
         status, _headers, data = self.request(method, path, body, headers, timeout)
         envelope = json.loads(data)
         if status >= 400:
-            raise ApiError(envelope["error"], status)
+            raise ApiError(error_text(envelope), status)
         if envelope["type"] != "async":
             return envelope["metadata"]
         done = self.call("GET", f"{envelope['operation']}/wait", timeout=timeout)
         if done["status_code"] != 200:
-            raise ApiError(done["err"], done["status_code"])
+            raise ApiError(error_text(done), done["status_code"])
         return done
 
     def get(self, path: str) -> Any:

@@ -20,7 +20,7 @@ class ErrorCase:
     """A request and its expected error. `code` is an HTTP status or `OPERATION`.
 
     In `message`, `...` matches any text. `@NAME` in the path, body and message is substituted by `check`.
-    The message leaves out the `(key "NAME")` that follows an invalid value.
+    The message does not include the remedy.
     """
 
     method: str
@@ -48,11 +48,9 @@ class ErrorCase:
         else:
             assert (envelope["type"], envelope["error_code"]) == ("error", status), envelope
             output = envelope["error"]
-        if named := re.fullmatch(r'(.*) \(key (".+")\)', output, re.DOTALL):
-            output = named[1]
-            assert named[2] in str(body), f"The request has no key {named[2]}"
-        beginning, dots, end = arguments.partition("...")
-        matches = output.startswith(beginning) and output.endswith(end) if dots else output == arguments
+        if named := re.search(r'Check the key (".+")', (done if status == OPERATION else envelope).get("remedy", "")):
+            assert named[1] in str(body), f"The request has no key {named[1]}"
+        matches = re.fullmatch(".*".join(map(re.escape, arguments.split("..."))), output, re.DOTALL)
         assert matches and status == self.code, f"{status} {output}"
 
 

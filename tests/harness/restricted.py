@@ -16,7 +16,7 @@ from wsproto.events import AcceptConnection, CloseConnection, Request, TextMessa
 
 from lxdnode.drivers.linux.netlink import network_namespace
 from lxdnode.node.tls.keypair import generate, save
-from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Daemon, error_text, scaled_timeout, within
 from tests.harness.servers import host_of
 
 
@@ -111,12 +111,12 @@ class Client:
         status, text = self.request(member, method, path, body)
         envelope = json.loads(text)
         if status >= 400:
-            raise ApiError(envelope["error"], status)
+            raise ApiError(error_text(envelope), status)
         if envelope["type"] != "async" or not wait:
             return envelope["metadata"]
         done = self.call(member, "GET", f"{envelope['operation']}/wait")
         if done["status_code"] != 200:
-            raise ApiError(done["err"], done["status_code"])
+            raise ApiError(error_text(done), done["status_code"])
         return done
 
     def lxc(self, member: Daemon, *argv: str) -> str:

@@ -165,7 +165,7 @@ def test_import_rejects_arbitrary_vlan(server: Daemon, files: bytes, nictype: st
 
 def test_nic_host_name_with_trailing_space_is_rejected(server: Daemon) -> None:
     nic = {"type": "nic", "nictype": "p2p", "host_name": "evil0 "}
-    with pytest.raises(ApiError, match="Interface name contains invalid characters"):
+    with pytest.raises(ApiError, match="Network interface contains invalid characters"):
         server.post(URL, {"name": "trimmed", "source": {"type": "none"}, "devices": {"eth0": nic}})
 
 

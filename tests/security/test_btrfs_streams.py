@@ -163,7 +163,7 @@ def fast(server: Daemon) -> Iterator[Path]:
 def test_truncated_migration_creates_no_container(server: Daemon) -> None:
     whole = stream()
     for sent in ([whole[:-9]], [whole], [whole, whole[:-9]], [whole, b"nonsense"]):
-        with pytest.raises(ApiError, match="Error transferring container data"):
+        with pytest.raises(ApiError, match="Error transferring instance data"):
             push_container(server, *sent, snapshots=(Snapshot("old"),))
     assert server.get("/1.0/containers") == []
 

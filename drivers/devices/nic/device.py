@@ -12,7 +12,7 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.nic import hotplug, keys, routing, spoof_filter, sriov, vlans
 from lxdnode.drivers.devices.nic.keys import ADDRESSED_TYPES, NIC_KEYS, expand_network
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import interfaces, openvswitch
 from lxdnode.drivers.network.allocation import NONE
@@ -35,7 +35,7 @@ def _start(context: DeviceContext) -> list[Part]:
     _check_values(context.name, nic)
     # The network may have been created after the profile with the NIC.
     if nic.get("network") and kind != "bridged" and (message := keys.network_type_error(context.entry, kind)):
-        raise DriverError(f'Failed start validation for device "{context.name}": {message}')
+        raise InvalidSetting(f'Failed start validation for device "{context.name}": {message}')
     parent = nic.get("parent", "") if kind != "p2p" else ""
     _check_host(context.name, nic, parent)
     if nic.get("vlan") and kind in ("macvlan", "physical", *ADDRESSED_TYPES):
@@ -68,9 +68,9 @@ def _start(context: DeviceContext) -> list[Part]:
 def _check_host(name: str, nic: Device, parent: str) -> None:
     """Raise `DriverError` if a NIC's parent is missing or its `host_name` is already in use."""
     if parent and not hotplug.exists(parent):
-        raise DriverError(f"Missing parent '{parent}' for nic '{name}'")
+        raise InvalidSetting(f"Missing parent '{parent}' for nic '{name}'")
     if (host_name := nic.get("host_name", "")) and _LXC_TYPES[nic["nictype"]] == "veth" and hotplug.exists(host_name):
-        raise DriverError(f"Interface '{host_name}' already exists. Set a different host_name on nic '{name}'")
+        raise InvalidSetting(f"Interface '{host_name}' already exists. Set a different host_name on nic '{name}'")
 
 
 def _with_parent_mtu(part: Nic) -> Nic:
@@ -94,12 +94,12 @@ def _as_bridge_port(context: DeviceContext, nic: Device, part: Nic) -> Nic:
         openvswitch.check_running()
         _reject_filters_on_switch(context.name, nic, part)
         if part.tagged_only and not part.tagged:  # Open vSwitch would make it a member of all VLANs.
-            raise DriverError(f"Cannot use vlan=none on nic '{context.name}' without vlan.tagged on Open vSwitch")
+            raise InvalidSetting(f"Cannot use vlan=none on nic '{context.name}' without vlan.tagged on Open vSwitch")
         return msgspec.structs.replace(_with_parent_mtu(part), on_switch=True)
     if part.has_vlans and context.network is None:
         bridge = interfaces.get_interface(part.link).bridge
         if bridge is None or not bridge.vlan_filtering:
-            raise DriverError(
+            raise InvalidSetting(
                 f"Cannot set VLANs on nic '{context.name}': VLAN filtering is not enabled on '{part.link}'. Run: "
                 f"ip link set {part.link} type bridge vlan_filtering 1"
             )
@@ -113,7 +113,7 @@ def _reject_filters_on_switch(name: str, nic: Device, part: Nic) -> None:
     """Reject MAC and IP filters on Open vSwitch, which bypasses the nftables bridge hooks."""
     for key in spoof_filter.KEYS:
         if is_true(nic.get(key)):
-            raise DriverError(f"Cannot use {key} on nic '{name}': '{part.link}' is an Open vSwitch bridge")
+            raise InvalidSetting(f"Cannot use {key} on nic '{name}': '{part.link}' is an Open vSwitch bridge")
 
 
 def _allocate_vf(context: DeviceContext, nic: Device, card: str, hwaddr: str) -> str:
@@ -137,7 +137,7 @@ def _check_values(name: str, nic: Device) -> None:
         try:
             NIC_KEYS.check(key, nic.get(key, ""))
         except ValueError as error:
-            raise DriverError(f"{error}: {key} of nic '{name}'") from None
+            raise InvalidSetting(f"{error}: {key} of nic '{name}'") from None
 
 
 def _update_port(context: DeviceContext, part: Nic) -> Nic:
@@ -182,7 +182,7 @@ async def _set(context: DeviceContext, parts: list[Part], fresh: bool) -> None:
         if isinstance(part, Nic) and part.type == "veth":
             await hotplug.limit(part.host_name, *limits)
         elif any(limits):
-            raise DriverError("Network limits are only supported on bridged, p2p and routed interfaces")
+            raise InvalidSetting("Network limits are only supported on bridged, p2p and routed interfaces")
 
 
 def _fixed_keys(nic: Device) -> Collection[str]:
@@ -200,4 +200,5 @@ NIC = DeviceType(
     unused=keys.unused,
     fixed_keys=_fixed_keys,
     unsupported=keys.UNSUPPORTED,
+    ignored=keys.IGNORED,
 )

@@ -19,11 +19,12 @@ from lxdnode.drivers.config import (
     mac_address,
     network_address,
     one_of,
+    only_off,
     or_keywords,
     split_list,
     uint32,
 )
-from lxdnode.drivers.devices.device import Device
+from lxdnode.drivers.devices.device import INVALID_OPTION, UNKNOWN_OPTION, Device
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.allocation import NONE
@@ -32,13 +33,12 @@ NIC_TYPES = ("bridged", "ipvlan", "macvlan", "p2p", "physical", "routed", "sriov
 ADDRESSED_TYPES = ("ipvlan", "routed")
 """The NIC types whose addresses are configured in the container, instead of being offered by DHCP."""
 UNSUPPORTED = {
-    "acceleration": "OVN",
-    "gvrp": "GVRP",
     "ipv*.routes.external": "BGP",
     "security.acls": "OVN, which ACLs on NICs require,",
     "security.acls.*": "OVN, which ACLs on NICs require,",
 }
 """LXD's NIC keys that are not implemented, with the feature that each belongs to."""
+IGNORED = (only_off("GVRP", "gvrp"), only_off("OVN", "acceleration", off="none"))
 
 
 def parse_vlans(value: str) -> tuple[int, ...]:
@@ -108,7 +108,7 @@ def _family_keys(version: int, default_host_address: str) -> Iterator[Key]:
 
 
 NIC_KEYS = Table(
-    "Invalid device configuration key for nic: {key}",
+    UNKNOWN_OPTION,
     (
         Key("nictype", doc="bridged, ipvlan, macvlan, p2p, physical, routed or sriov"),
         Key("parent", doc="Name of the host interface or bridge"),
@@ -247,15 +247,9 @@ def validate(device: Device) -> None:
         if device.get("network") and device.get(key):
             raise ValueError(f'Cannot use "{key}" property in conjunction with "network" property')
     nic = expand_network(device)
-    kind = nic.get("nictype", "")
-    if not kind:
-        raise ValueError("Missing nic type: set the nictype key of the device")
-    if kind == "ovn":
-        raise ValueError("Bad nic type: ovn. OVN is not supported")
-    if kind not in NIC_TYPES:
-        raise ValueError(f"Bad nic type: {kind}")
+    kind = nic["nictype"]
     if kind not in ("p2p", "routed") and not nic.get("parent"):
-        raise ValueError(f"Missing parent for {kind} type nic")
+        raise ValueError(INVALID_OPTION.format(key="parent", error="Required value"))
     _check_vlans(nic)
     for version in (4, 6):
         (_check_configured_addresses if kind in ADDRESSED_TYPES else _check_static_lease)(nic, version)
@@ -276,7 +270,7 @@ def _check_vlans(nic: Device) -> None:
 def _check_static_lease(nic: Device, version: int) -> None:
     key = f"ipv{version}.address"
     value, is_filtered = nic.get(key, ""), is_true(nic.get(IP_FILTERS[key]))
-    Table("", [Key(key, or_keywords(address, NONE))]).validate({key: value})
+    Table("", [Key(key, or_keywords(address, NONE))], invalid=INVALID_OPTION).validate({key: value})
     if value == NONE and not is_filtered:
         raise ValueError(f"Cannot have {key} as none unless using {IP_FILTERS[key]}")
     if is_filtered and value != NONE:
@@ -293,7 +287,8 @@ def _check_configured_addresses(nic: Device, version: int) -> None:
         f"{family}.address": list_of(with_optional_prefix if is_layer2(nic) else plain),
         f"{family}.gateway": plain if is_layer2(nic) else one_of("auto", "none"),
     }
-    Table("", [Key(key, check) for key, check in checks.items()]).validate({key: nic.get(key, "") for key in checks})
+    table = Table("", [Key(key, check) for key, check in checks.items()], invalid=INVALID_OPTION)
+    table.validate({key: nic.get(key, "") for key in checks})
     addresses = [ip_address(value.partition("/")[0]) for value in split_list(nic.get(f"{family}.address", ""))]
     if len(set(addresses)) < len(addresses):
         raise ValueError(f'Duplicate address "{max(addresses, key=addresses.count)}" in "{family}.address"')

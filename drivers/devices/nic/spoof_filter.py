@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_network
 from lxdnode.drivers.config import is_true, split_list
 from lxdnode.drivers.devices import nftables
 from lxdnode.drivers.devices.device import Device, DeviceContext
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.network.allocation import NONE, eui64
 
 IP_FILTERS = {"ipv4.address": "security.ipv4_filtering", "ipv6.address": "security.ipv6_filtering"}
@@ -81,7 +81,7 @@ def _allowed_address(context: DeviceContext, key: str) -> str:
     if not is_true(context.entry.get(IP_FILTERS[key])):
         return ""
     if not context.entry.get(key):
-        raise DriverError(f'Failed start validation for device "{context.name}": {missing_address_error(key)}')
+        raise InvalidSetting(f'Failed start validation for device "{context.name}": {missing_address_error(key)}')
     return context.entry[key]
 
 

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from lxdnode.drivers.devices.device import DeviceContext, escape_name
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 
@@ -79,7 +79,7 @@ def allocate_vf(context: DeviceContext, card: str, *, may_enable: bool) -> tuple
     """
     device = _INTERFACES / card / "device"
     if not (device / "sriov_totalvfs").exists():
-        raise DriverError(f"Parent device '{card}' doesn't support SR-IOV")
+        raise InvalidSetting(f'Parent device "{card}" doesn\'t support SR-IOV')
     with _lock:
         if may_enable and not _read(device / "sriov_numvfs"):
             _enable(card, device)

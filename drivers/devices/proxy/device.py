@@ -11,7 +11,7 @@ from lxdnode.drivers.devices.proxy import nat
 from lxdnode.drivers.devices.proxy.address import Address
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.unix import parse_mode
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux.idmap import to_host
 
 _ADDRESS = re.compile(r"(?P<host>\[[^\]]+\]|[^:]*):(?P<ports>[0-9,-]+)")
@@ -55,7 +55,9 @@ def _check(device: Device) -> None:
         if not device.get(name):
             raise ValueError(f'Proxy device entry is missing the required "{name}" property.')
     if device.get("bind", "") not in ("", "host", *_INSTANCE_SIDE):
-        raise ValueError('Invalid binding side given. Must be "host" or "instance"')
+        raise ValueError(
+            'Invalid value for device option "bind": Invalid binding side given. Must be "host" or "instance"'
+        )
     listen, connect = parse(device["listen"]), parse(device["connect"])
     for name, addresses in (("listen", listen), ("connect", connect)):
         _require_ip_address(name, addresses[0])
@@ -117,7 +119,7 @@ def _start(context: DeviceContext) -> list[Part]:
         nat.apply(context, listen, connect)
         return []
     if listen[0].protocol == "udp" and connect[0].protocol != "udp":
-        raise DriverError("Proxying from udp to non-udp protocol is not supported")
+        raise InvalidSetting("Proxying from udp to non-udp protocol is not supported")
     listens_in_container = device.get("bind") in _INSTANCE_SIDE
     maps = [context.idmap, ()] if listens_in_container else [(), context.idmap]
     owner = to_host(maps[0], _number(device, "uid"), _number(device, "gid"))

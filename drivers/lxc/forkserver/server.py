@@ -343,7 +343,7 @@ def _console(request: Request, descriptors: Sequence[int], reply: Reply) -> None
     """Open a container's console and reply with its PTY, which stays valid until the channel is closed."""
     container = _container(request)
     if not container.running:
-        reply("error", "Container is not running")
+        reply("error", "Instance is not running")
         return
     try:
         master = container.console_getfd(0)

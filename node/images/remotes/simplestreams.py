@@ -102,7 +102,7 @@ class Listing:
         wanted = self.aliases.get(name, name)
         matching = [candidate for fingerprint, candidate in self.images.items() if fingerprint.startswith(wanted)]
         if not matching or not wanted:
-            raise NodeError("The requested image couldn't be found.")
+            raise NodeError("The requested image couldn't be found")
         if len(matching) > 1:
             raise NodeError("Provided partial image fingerprint matches more than one image")
         return matching[0]

@@ -111,7 +111,7 @@ def _check_name_available(tx: Tx, container: str, name: str) -> None:
         raise NotFound
     check_created(owner)
     if any(backup.name == name for _, backup in tx.all(BACKUPS, container)):
-        raise NodeError(f"backup '{owner.name}/{name}' already exists")
+        raise NodeError(f'Create backup: Backup "{owner.name}/{name}" already exists')
 
 
 def _get(tx: Tx, container: str, id: str) -> Backup:

@@ -17,7 +17,7 @@ from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.driver import Command, Console, ExecSpec, ShiftVolumes, StartSpec
 from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config
@@ -75,7 +75,7 @@ class LxcDriver:
             if lines := config.get("raw.lxc"):
                 await self._runtime.check(lines)
         except DriverError:
-            raise NodeError("Failed to load raw.lxc: liblxc rejected a key or a value") from None
+            raise Invalid("Failed to load raw.lxc: liblxc rejected a key or a value") from None
 
     async def builtin_devices(self) -> dict[str, AttachedDevice]:
         return await self._lxcfs.mounts_for_start()

@@ -122,7 +122,7 @@ class ContainerSink:
         try:
             await self._fill(pool, name, size)
         except (DriverError, NodeError) as error:
-            raise NodeError(f"Error transferring container data: {error}") from error
+            raise NodeError(f"Error transferring instance data: {error}") from error
 
     async def _fill(self, pool: str, name: str, size: str) -> None:
         sink, storage = self._sink, self._storage

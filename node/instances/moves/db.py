@@ -21,7 +21,7 @@ from lxdnode.node.store.tables import Tx
 
 RUNNING_ERROR = "Container is running. Stop it first"
 """Error for an attempt to move a running container: LXD's message, followed by the remedy."""
-_STATEFUL_RENAME_ERROR = 'Copying stateful containers requires that source "{}" and target "{}" name be identical'
+_STATEFUL_RENAME_ERROR = 'Copying stateful instances requires that source "{}" and target "{}" name be identical'
 _IDMAP_MISMATCH = (
     "Cannot live-migrate container {}: its ID map on the source member ({}) differs from the one on the "
     "target ({}). Stop it first, or give both members the same /etc/subuid and /etc/subgid"
@@ -50,7 +50,7 @@ def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_
     if live and name != container.name:
         raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
     if name != container.name:
-        validation.check_name_in_project(container.project, name)
+        validation.check_name_in_project(tx, container.project, name)
         name_reservations.reserve(tx, id, qualify(container.project, name))
     tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
 
@@ -89,7 +89,7 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
     if name != container.name:
         tx.release_name(KIND, container.name, container.project)
-        tx.register_name(KIND, name, id, f"Name '{name}' already in use", project=container.project)
+        tx.register_name(KIND, name, id, f'Name "{name}" already in use', project=container.project)
         snapshot_db.rename_parent(tx, id, container, moved)
         kept |= cloud_init.new_id()
     backup_db.delete_all_records(tx, id)

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import trio
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,
@@ -31,7 +32,7 @@ class ConsoleSession:
         if live is None or not live.running.alive:
             raise Invalid("Instance is not running")
         if live.is_frozen:
-            raise Invalid('Container is frozen: resume it with "lxc start" first')
+            raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
         self._live: ContainerHandle = live
         self.sockets = OperationWebsockets(("0", CONTROL))
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
 from lxdnode.drivers.linux.idmap import to_host
 from lxdnode.drivers.linux.pipes import HostEnd
@@ -92,7 +93,7 @@ class ExecSession:
         if live is None or not live.running.alive:
             raise Invalid("Instance is not running")
         if live.is_frozen:
-            raise Invalid('Container is frozen. Resume it with "lxc start" first')
+            raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
         self._running = live.running
         self._threads = f"commands of {instance.id}"  # Separate from the threads that may block on its files.
 

@@ -49,7 +49,9 @@ def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
     for id, snapshot in list_snapshots(view, container):
         if snapshot.name == name:
             return id, snapshot
-    raise NotFound(f"Snapshot '{name}' not found")
+    owner = view.get(CONTAINERS, container)
+    place = f' of instance "{owner.name}" in project "{owner.project}"' if owner else ""
+    raise NotFound(f'Failed to fetch snapshot "{name}"{place}: InstanceSnapshot not found')
 
 
 def unfinished(view: View, member: int) -> Iterator[tuple[str, Container, str, Snapshot]]:
@@ -125,7 +127,10 @@ def _put_new(tx: Tx, container: str, id: str, owner: Container, snapshot: Snapsh
     try:
         tx.register_name(KIND, full, id, project=owner.project)
     except AlreadyExists:
-        raise NodeError(f"Snapshot '{full}' already exists") from None
+        raise NodeError(
+            f'Failed creating instance snapshot record "{snapshot.name}": Add snapshot info to the database: '
+            'This "instances_snapshots" entry already exists'
+        ) from None
     tx.put(SNAPSHOTS, id, snapshot, container)
 
 

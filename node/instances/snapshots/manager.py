@@ -125,7 +125,7 @@ class Snapshots:
     def _check_can_checkpoint(self, container: str) -> ContainerHandle:
         live = self._containers.runner.live(container)
         if live is None:
-            raise NodeError("Unable to create a stateful snapshot. The container isn't running.")
+            raise NodeError("Unable to create a stateful snapshot. The instance isn't running")
         self._containers.runner.checkpoints.require("Unable to create a stateful snapshot.")
         return live
 
@@ -200,7 +200,7 @@ class Snapshots:
             try:
                 id = self._find(container, name)
             except NotFound:
-                raise NodeError(f"snapshot {owner.name}/{name} does not exist") from None
+                raise NodeError(f"Snapshot {owner.name}/{name} does not exist") from None
             if stateful and not snapshot_db.get(self._node.store.view(), container, id).stateful:
                 raise NodeError(_NO_STATE)
             if stateful:

@@ -26,7 +26,7 @@ from tests.compat.oracle.session import CASES, Case, Session, Step
 
 _AREAS = (
     "server profiles images instances exec files snapshots backups logs console metadata templates commands changes "
-    "projects certificates storage networks cluster"
+    "projects certificates storage networks errors cluster"
 )
 """The modules in `cases`, in the order in which they run. `cluster` is last, because it cannot be undone."""
 _ISOLATE = Path(__file__).parents[3] / "scripts/isolate"

@@ -12,6 +12,11 @@ from tests.compat.oracle.session import Step
 WORDING, DELIVERY, UNCLASSIFIED = "Error messages", "Where an error is reported", "Status of some client errors"
 """The subjects in doc/lxd-differences.md that apply to every step."""
 _ALLOWANCES = load_data("allowances")
+_LIBRARY_ERROR = re.compile(
+    r"^(json|yaml|sftp|multipart): |^(EOF|unexpected|invalid character|illegal base64|exit status)"
+    r'|Query affected|expected to update|<dir>|(Get|Head) "'
+)
+"""Matches the errors that LXD passes on from a Go library or the kernel."""
 _EQUIVALENT_ERRORS = (
     {"unknown_key", "key_misused"},
     {"bad_device", "missing"},
@@ -92,6 +97,12 @@ def _explain_failure(path: str, lxd: _Failure, node: _Failure) -> str:
     return ""
 
 
+def _text_difference(lxd: str, node: str) -> Difference:
+    """Describe two different error texts. The path is "text/steps" if lxd-node only omits LXD's leading steps."""
+    path = "text/steps" if lxd.endswith(f": {node}") else "text"
+    return Difference(path, lxd, node, WORDING if _LIBRARY_ERROR.search(lxd) else "")
+
+
 def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
@@ -122,11 +133,13 @@ def _compare_step(key: str, lxd: Step | None, node: Step | None) -> Result:
         differences += _diff(theirs.error_class, ours.error_class, "err")
     else:
         differences = list(_diff(expected, observed))
+    if lxd and node and ours and theirs and (lxd.message or "") != (node.message or ""):
+        differences.append(_text_difference(lxd.message or "", node.message or ""))
     allowances = [allowance for allowance in _ALLOWANCES if re.search(allowance["step"], key)]
     for difference in differences:
         generic = _explain_failure(difference.path, theirs, ours) if ours and theirs else ""
         reasons = (allowance["documented"] for allowance in allowances if _allows(allowance, difference, observed))
-        difference.reason = generic or next(reasons, "")
+        difference.reason = difference.reason or generic or next(reasons, "")
     return Result(key, lxd, node, differences)
 
 

@@ -144,6 +144,7 @@ class Normalizer:
         if not isinstance(operation, dict):
             return {"not an object": json_type(operation)}
         result = self.metadata(operation, "op", masks)
+        result.pop("remedy", None)
         result["may_cancel"] = _apply_mask(result.get("may_cancel"), "type")
         if finished:
             result["err"] = error_class(operation.get("err", ""))

@@ -31,7 +31,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Step:
-    """One recorded observation. `message` is the error text, which is reported but not compared."""
+    """One recorded observation. `message` is the error text, without its remedy."""
 
     extensions: str
     observed: dict[str, Any]
@@ -135,7 +135,9 @@ class Session:
             self.record(label, observed | {"body": normalizer.body(reply, as_ or "text")}, ext=ext)
             return reply
         observed["type"] = envelope["type"]
-        observed["envelope"] = {key: json_type(value) for key, value in envelope.items() if key != "metadata"}
+        observed["envelope"] = {
+            key: json_type(value) for key, value in envelope.items() if key not in ("metadata", "remedy")
+        }
         status = {key: envelope.get(key) for key in ("status", "status_code")}
         if envelope["type"] == "error":
             message = envelope.get("error", "")

@@ -112,7 +112,7 @@ class Client(threading.Thread):
             raise Refused
         if status == 503:
             raise Refused if "othing was changed" in response["error"] else OutcomeUnknown
-        if response["error"] == "The profile already exists":  # LXD's 400
+        if response["error"].endswith("The profile already exists"):  # LXD's 400
             return "exists"
         if status not in _RESULTS:
             raise AssertionError(f"{kind} {key} through {member.name}: {status} {response['error']}")

@@ -127,7 +127,7 @@ class MembershipFixture:
             self.cluster.join(self.guest, host)
         else:
             done = host.command("cluster", "remove", GUEST, check=False)
-            gone = f"Node '{GUEST}' not found" in done.stderr.decode()
+            gone = f'Cluster member not found. Check the name "{GUEST}"' in done.stderr.decode()
             assert done.returncode == 0 or gone, f"{host.name}: {done.stderr.decode()}"
         self._check(what)
 

@@ -56,7 +56,6 @@ NOT_LXC = {
     '"lxc.prlimit.[limit name]"',
     "lxc.net.0.type = phys": "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed",
     "lxc.net.0.ipv4.other = x": "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed",
-    "lxc.no.such = 1": "Failed to load raw.lxc...",
 }
 NO_IDMAP = {
     "both 1000": "invalid raw.idmap line both 1000",
@@ -75,21 +74,20 @@ def names(server: Daemon) -> dict[str, str]:
     return {}
 
 
-def key(message: str, **config: str) -> ErrorCase:
+def key(message: str, prefix: str = "Invalid config: ", **config: str) -> ErrorCase:
     """Build an error case for a PATCH of configuration keys, in which `__` stands for a dot."""
-    return ErrorCase(
-        "PATCH", OFF, {"config": {name.replace("__", "."): value for name, value in config.items()}}, 500, message
-    )
+    body = {"config": {name.replace("__", "."): value for name, value in config.items()}}
+    return ErrorCase("PATCH", OFF, body, 400, prefix + message)
 
 
 @error_cases(
-    *(key("Invalid value for a boolean: maybe", **{name: "maybe"}) for name in BOOLEANS),
-    *(key("Invalid value for an integer: 1.5", **{name: "1.5"}) for name in INTEGERS),
-    *(key("Invalid value for a limit '11'. Must be between 0 and 10.", **{name: "11"}) for name in PRIORITIES),
-    *(key("Invalid value for an integer: high", **{name: "high"}) for name in PRIORITIES),
-    *(key("Invalid value for uint32: -1: ...", **{name: "-1"}) for name in UINTS),
-    key("Invalid value for uint32: auto: ...", security__idmap__size="auto"),
-    *(key(f"Invalid CPU limit syntax: {value}", limits__cpu=value) for value in ("some", "3-1", "1,", "0-9999999999")),
+    *(key('Invalid value for a boolean "maybe"', **{name: "maybe"}) for name in BOOLEANS),
+    *(key('Invalid value for an integer "1.5"', **{name: "1.5"}) for name in INTEGERS),
+    *(key('Invalid value for a limit "11". Must be between 0 and 10', **{name: "11"}) for name in PRIORITIES),
+    *(key('Invalid value for an integer "high"', **{name: "high"}) for name in PRIORITIES),
+    *(key('Invalid value for uint32 "-1": ...', **{name: "-1"}) for name in UINTS),
+    key('Invalid value for uint32 "auto": ...', security__idmap__size="auto"),
+    *(key("Invalid CPU limit syntax", limits__cpu=value) for value in ("some", "3-1", "1,", "0-9999999999")),
     *(
         key(f"Invalid allowance: {value}", limits__cpu__allowance=value)
         for value in ("lots", "x%", "10ms", "xms/100ms", "-5%", "1_0%", "1ms/2ms/3ms")
@@ -101,12 +99,14 @@ def key(message: str, **config: str) -> ErrorCase:
     ),
     *(key(f"Invalid value: {value}", limits__memory=value) for value in ("lots", "1G", "-1", "1.5GB", "1 GB", "k")),
     key("Invalid integer: 99EB", limits__memory="99EB"),
-    key("Invalid value for an integer: x", limits__memory="x%"),
-    key("Invalid value: medium (not one of [soft hard])", limits__memory__enforce="medium"),
+    key('Invalid value for an integer "x"', limits__memory="x%"),
+    key('Invalid value "medium" (not one of [soft hard])', limits__memory__enforce="medium"),
+    key("Failed to load raw.lxc...", "", raw__lxc="lxc.no.such = 1"),
     *(key(message, raw__lxc=line) for line, message in NOT_LXC.items()),
-    *(key(message, raw__idmap=line) for line, message in NO_IDMAP.items()),
+    *(key(message, "", raw__idmap=line) for line, message in NO_IDMAP.items()),
     key(
         "Not enough uid/gid available for the container.",
+        "",
         security__idmap__isolated="true",
         security__idmap__size=str(2**32 - 1),
     ),
@@ -140,14 +140,14 @@ def key(message: str, **config: str) -> ErrorCase:
         "/1.0/profiles",
         {"name": "x", "config": {"volatile.base_image": "x"}},
         400,
-        "Volatile keys can only be set on containers.",
+        "Volatile keys can only be set on instances",
     ),
     ErrorCase(
         "POST",
         "/1.0/profiles",
         {"name": "x", "config": {"image.os": "x"}},
         400,
-        "Image keys can only be set on containers.",
+        "Image keys can only be set on instances",
     ),
     ErrorCase(
         "POST", "/1.0/profiles", {"name": "x", "config": {"raw.lxc": "nonsense"}}, 400, "Invalid raw.lxc line: nonsense"
@@ -156,17 +156,17 @@ def key(message: str, **config: str) -> ErrorCase:
         "PUT",
         "/1.0/profiles/default",
         {"config": {"volatile.base_image": "x"}},
-        500,
-        "Volatile keys can only be set on containers.",
+        400,
+        "Volatile keys can only be set on instances",
     ),
     ErrorCase(
         "PATCH",
         "/1.0/profiles/default",
         {"config": {"image.os": "x"}},
-        500,
-        "Image keys can only be set on containers.",
+        400,
+        "Image keys can only be set on instances",
     ),
-    ErrorCase("PATCH", "/1.0/profiles/default", {"config": {"limits.memory": "lots"}}, 500, "Invalid value: lots"),
+    ErrorCase("PATCH", "/1.0/profiles/default", {"config": {"limits.memory": "lots"}}, 400, "Invalid value: lots"),
 )
 def test_config_key_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
     row.check(server, names)
@@ -185,7 +185,7 @@ def strict(directory: Path) -> Iterator[Daemon]:
 
 def test_unprivileged_only_server_rejects_privileged_config(strict: Daemon) -> None:
     empty = {"name": "off", "source": {"type": "none"}}
-    ErrorCase("POST", C, empty, 400, "No storage pool found. Please create a new storage pool.").check(strict, {})
+    ErrorCase("POST", C, empty, 400, "No storage pool found. Please create a new storage pool").check(strict, {})
     strict.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     strict.put("/1.0/profiles/default", {"devices": {"root": ROOT}})
     strict.post(C, empty)
@@ -198,7 +198,9 @@ def test_unprivileged_only_server_rejects_privileged_config(strict: Daemon) -> N
             for name in ("lxc.idmap", "lxc.id_map", "lxc.include")
         ),
         ErrorCase("POST", "/1.0/profiles", {"name": "x", "config": {"security.privileged": "true"}}, 400, only),
-        ErrorCase("POST", C, empty | {"name": "x", "config": {"security.privileged": "true"}}, OP, only),
+        ErrorCase(
+            "POST", C, empty | {"name": "x", "config": {"security.privileged": "true"}}, OP, f"...record: {only}"
+        ),
     ):
         row.check(strict, {})
     strict.patch(OFF, {"config": {"security.privileged": "false", "raw.lxc": "# lxc.include\nlxc.tty.max = 1"}})
@@ -207,11 +209,12 @@ def test_unprivileged_only_server_rejects_privileged_config(strict: Daemon) -> N
 def device(message: str, kind: str, **keys: str) -> ErrorCase:
     """Build an error case for a PATCH that adds the device `d`."""
     entry = {"type": kind} | {name.replace("__", "."): value for name, value in keys.items()}
-    return ErrorCase("PATCH", OFF, {"devices": {"d": entry}}, 500, message)
+    return several(message, d=entry)
 
 
 def several(message: str, **devices: dict[str, str]) -> ErrorCase:
-    return ErrorCase("PATCH", OFF, {"devices": devices}, 500, message)
+    """Build an error case for a PATCH of devices. `message` leaves out the names of the device and the key."""
+    return ErrorCase("PATCH", OFF, {"devices": devices}, 400, f"Invalid devices: ...{message}")
 
 
 def disk(message: str, **keys: str) -> ErrorCase:
@@ -229,61 +232,68 @@ def proxy(message: str, **keys: str) -> ErrorCase:
 MAC = "Invalid MAC address, must be 6 bytes of hex separated by colons"
 DAC = "Only proxy devices for non-abstract unix sockets can carry uid, gid, or mode properties"
 RECURSIVE = "The recursive option is only supported for additional bind-mounted paths."
-TYPES = ("none", "nic", "disk", "unix-char", "unix-block", "usb", "gpu", "infiniband", "proxy")
+TYPES = ("none", "disk", "unix-char", "unix-block", "usb", "gpu", "infiniband", "proxy")
 SINGLE = "Both major and minor must be supplied for device: /dev/x"
-GONE = "The device path doesn't exist on the host and major/minor wasn't specified."
+GONE = "The device path doesn't exist on the host and major/minor wasn't specified"
 
 
 @error_cases(
-    several("Missing device type for device 'd'", d={}),
-    several("Invalid device type for device 'd'", d={"type": "printer"}),
-    *(device(f"Invalid device configuration key for {kind}: no.such", kind, no__such="1") for kind in TYPES),
-    device("Invalid device configuration key for none: path", "none", path="/x"),
-    nic("Missing nic type...", nictype=""),
-    nic("Bad nic type: carrier", nictype="carrier"),
-    *(nic(f"Missing parent for {kind} type nic", nictype=kind) for kind in ("bridged", "macvlan", "physical", "sriov")),
+    several('Device validation failed for "d": Failed loading device "d": Missing device type in config', d={}),
+    several("Unsupported device type", d={"type": "printer"}),
+    *(device('Invalid device option "no.such"', kind, no__such="1") for kind in TYPES),
+    device('Invalid device option "path"', "none", path="/x"),
+    nic('Invalid device option "no.such"', no__such="1"),
+    nic("Unsupported device type", nictype=""),
+    nic("Unsupported device type", nictype="carrier"),
+    *(nic('"parent": Required value', nictype=kind) for kind in ("bridged", "macvlan", "physical", "sriov")),
     *(nic("Unsupported suffix: MB", **{f"limits.{way}": "1MB"}) for way in ("ingress", "egress", "max")),
     *(nic("Invalid value: fast", **{f"limits.{way}": "fast"}) for way in ("ingress", "egress", "max")),
-    nic("Invalid value for a boolean: maybe", security__mac_filtering="maybe"),
+    nic('Invalid value for a boolean "maybe"', security__mac_filtering="maybe"),
     *(nic(MAC, hwaddr=value) for value in ("x", "00:16:3e:aa:bb", "00-16-3e-aa-bb-cc")),
     nic('Invalid MTU "x"', mtu="x"),
     nic('Out of MTU range (1280-16384) "10"', mtu="10"),
     nic('Invalid VLAN ID "x"', nictype="macvlan", parent="lxdbr0", vlan="x"),
     nic('Out of VLAN ID range (0-4094) "5000"', nictype="macvlan", parent="lxdbr0", vlan="5000"),
-    nic("Interface name contains invalid characters", name="a b"),
-    disk('Disk entry is missing the required "path" property.', path=""),
-    disk('Disk entry is missing the required "source" property.', source=""),
-    disk('Root disk entry may not have a "source" property set.', path="/"),
-    disk("Only the root disk may have a size quota.", size="1GB"),
+    nic("Network interface contains invalid characters", name="a b"),
+    disk('Disk entry is missing the required "source" or "path" property', path=""),
+    disk('Disk entry is missing the required "source" or "path" property', source=""),
+    disk('Root disk entry may not have a "source" property set', path="/"),
+    disk("Only the root disk may have a size quota", size="1GB"),
     disk(RECURSIVE, recursive="true", pool="default", source="v"),
     disk(RECURSIVE, recursive="true", source="/etc/passwd"),
     several(RECURSIVE, root=ROOT | {"recursive": "true"}),
     several("Invalid value: lots", root=ROOT | {"size": "lots"}),
-    disk("Storage volumes cannot be specified as absolute paths.", pool="default"),
-    disk("Using container storage volumes is not supported.", pool="default", source="container/off"),
-    disk("Using image storage volumes is not supported.", pool="default", source="image/x"),
-    disk('Unknown storage type prefix "other" found.', pool="default", source="other/x"),
-    disk('The "nobody" storage pool doesn\'t exist.', pool="nobody", source="v"),
-    *(disk("Invalid value for a boolean: maybe", **{name: "maybe"}) for name in ("readonly", "optional", "recursive")),
-    disk("Invalid propagation mode 'sideways'", propagation="sideways"),
+    disk("Storage volumes cannot be specified as absolute paths", pool="default"),
+    disk("Using container storage volumes is not supported", pool="default", source="container/off"),
+    disk("Using image storage volumes is not supported", pool="default", source="image/x"),
+    disk('Unknown storage type prefix "other" found', pool="default", source="other/x"),
+    ErrorCase(
+        "PATCH",
+        OFF,
+        {"devices": {"d": {"type": "disk", "path": "/mnt", "pool": "nobody", "source": "v"}}},
+        404,
+        'Failed add validation for device "d": Failed to get storage pool "nobody": Storage pool not found',
+    ),
+    *(disk('Invalid value for a boolean "maybe"', **{name: "maybe"}) for name in ("readonly", "optional", "recursive")),
+    disk('Invalid propagation mode "sideways"', propagation="sideways"),
     *(disk("...", **{f"limits.{way}": "fast"}) for way in ("read", "write", "max")),
     several(
-        "More than one disk device uses the same path: /mnt.",
+        'More than one disk device uses the same path "/mnt"',
         d={"type": "disk", "path": "/mnt", "source": "/tmp"},
         e={"type": "disk", "path": "/mnt", "source": "/"},
     ),
     several("More than one root device found...", d=ROOT),
-    several("The container's root device is missing the pool property.", root={"type": "disk", "path": "/"}),
+    several('Root disk entry must have a "pool" property set', root={"type": "disk", "path": "/"}),
     *(
-        device('Unix device entry is missing the required "source" or "path" property.', kind)
+        device('Unix device entry is missing the required "source" or "path" property', kind)
         for kind in ("unix-char", "unix-block")
     ),
     *(device(SINGLE, "unix-char", path="/dev/x", **{name: "1"}) for name in ("major", "minor")),
     device(GONE, "unix-char", path="/dev/x"),
-    device("Path specified for unix-block device is a character device.", "unix-block", path="/dev/null"),
-    device("Invalid value for a boolean: maybe", "unix-char", path="/dev/null", required="maybe"),
+    device("Path specified for unix-block device is a character device", "unix-block", path="/dev/null"),
+    device('Invalid value for a boolean "maybe"', "unix-char", path="/dev/null", required="maybe"),
     device("Unix hotplug devices require a vendorid or a productid", "unix-hotplug"),
-    device("Invalid value for a boolean: maybe", "usb", vendorid="0000", required="maybe"),
+    device('Invalid value for a boolean "maybe"', "usb", vendorid="0000", required="maybe"),
     *(
         device("Cannot use pci, productid or vendorid when id is set", "gpu", id="0", **{name: "x"})
         for name in ("productid", "vendorid")
@@ -312,7 +322,7 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
     proxy("The PROXY header can only be sent to tcp servers in non-nat mode", proxy_protocol="true", connect="unix:/x"),
     proxy("Only host-bound proxies can use NAT...", nat="true", bind="container"),
     proxy("Proxying tcp <-> udp is not supported when using NAT", nat="true", bind="host", connect="udp:127.0.0.1:80"),
-    *(proxy("Invalid value for a boolean: maybe", **{name: "maybe"}) for name in ("nat", "proxy_protocol")),
+    *(proxy('Invalid value for a boolean "maybe"', **{name: "maybe"}) for name in ("nat", "proxy_protocol")),
     proxy('Invalid binding side given. Must be "host" or "instance"', bind="sideways"),
 )
 def test_device_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
@@ -322,7 +332,7 @@ def test_device_errors(server: Daemon, names: dict[str, str], row: ErrorCase) ->
 @pytest.mark.parametrize(
     ("config", "device", "message"),
     [
-        ({}, {"type": "disk", "path": "/mnt", "source": "/no/such"}, "Missing source '/no/such' for disk 'd'"),
+        ({}, {"type": "disk", "path": "/mnt", "source": "/no/such"}, 'Missing source path "/no/such" for disk "d"'),
         ({}, {"type": "nic", "nictype": "bridged", "parent": "nosuch"}, "Missing parent 'nosuch' for nic 'd'"),
         ({}, {"type": "unix-char", "path": "/dev/null", "major": "x", "minor": "1"}, "Bad major x in device /dev/null"),
         ({}, {"type": "unix-char", "path": "/dev/null", "major": "1", "minor": "x"}, "Bad minor x in device /dev/null"),

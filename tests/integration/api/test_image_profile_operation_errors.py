@@ -73,19 +73,19 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
 
 
 @error_cases(
-    *(ErrorCase(method, f"{I}/{NOBODY}", {}, 404, "Image '...' not found") for method in ("GET", "PUT", "PATCH")),
+    *(ErrorCase(method, f"{I}/{NOBODY}", {}, 404, "Image not found") for method in ("GET", "PUT", "PATCH")),
     *(
-        ErrorCase(method, f"{I}/{NOBODY}/{what}", {}, 404, "Image '...' not found")
+        ErrorCase(method, f"{I}/{NOBODY}/{what}", {}, 404, "Image not found")
         for method, what in (("GET", "export"), ("POST", "secret"), ("POST", "refresh"))
     ),
-    ErrorCase("DELETE", f"{I}/{NOBODY}", None, 404, "Image '...' not found"),
+    ErrorCase("DELETE", f"{I}/{NOBODY}", None, 404, "Image not found"),
     *(
         ErrorCase(method, f"{I}/@image", {}, 412, "ETag doesn't match: ... vs abc", {"If-Match": "abc"})
         for method in ("PUT", "PATCH")
     ),
     *(ErrorCase(method, f"{I}/@image", b"{", 400, "...") for method in ("PUT", "PATCH")),
     ErrorCase("POST", f"{I}/@image", {}, 501, "not implemented"),
-    ErrorCase("POST", f"{I}/@image/refresh", {}, OP, "Image source not found: '...' has no update source"),
+    ErrorCase("POST", f"{I}/@image/refresh", {}, OP, "Image source not found"),
     ErrorCase("POST", I, b"{", 400, "...", {"Content-Type": "application/json"}),
     ErrorCase("POST", I, {}, 500, "Invalid images JSON..."),
     source(500, "Invalid images JSON...", type="dance"),
@@ -93,8 +93,8 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
     source(OP, "Not a snapshot...", type="snapshot", name="off"),
     source(OP, "This is a snapshot...", type="container", name="off/s0"),
     source(404, "Instance not found", type="container", name="nobody"),
-    source(404, "Snapshot 'nobody' not found", type="snapshot", name="off/nobody"),
-    source(OP, "Cannot export a running container as an image...", type="container", name="run"),
+    source(404, 'Failed to fetch snapshot "nobody" of instance "off"...', type="snapshot", name="off/nobody"),
+    source(OP, "Cannot export a running instance as an image...", type="container", name="run"),
     ErrorCase(
         "POST",
         I,
@@ -114,7 +114,7 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
     ),
     source(OP, "Missing URL...", type="url"),
     upload(f"fingerprints don't match, got ... expected {NOBODY}", GOOD, X_LXD_fingerprint=NOBODY),
-    upload("Could not extract image metadata.yaml from tar: ...", tarball(None)),
+    upload("Metadata tarball is missing metadata.yaml", tarball(None)),
     upload("Could not parse metadata.yaml: ...", tarball(b"{")),
     upload("Missing creation date...", tarball(b"architecture: x86_64\n")),
     upload("Unsupported compression...", b"no image"),
@@ -136,20 +136,20 @@ def test_duplicate_image_error(server: Daemon, names: dict[str, str], image: byt
 @error_cases(
     ErrorCase("POST", A, {"name": "", "target": "@image"}, 400, "name and target are required..."),
     ErrorCase("POST", A, {"name": "c"}, 400, "name and target are required..."),
-    ErrorCase("POST", A, {"name": "a", "target": "@image"}, 409, "Alias 'a' already exists"),
-    ErrorCase("POST", A, {"name": "c", "target": NOBODY}, 404, "Image '...' not found"),
+    ErrorCase("POST", A, {"name": "a", "target": "@image"}, 409, 'Alias "a" already exists'),
+    ErrorCase("POST", A, {"name": "c", "target": NOBODY}, 404, "Image not found"),
     *(
-        ErrorCase(method, f"{A}/no/body", {"name": "c"}, 404, "Image alias 'no/body' not found")
+        ErrorCase(method, f"{A}/no/body", {"name": "c"}, 404, "Image alias not found")
         for method in ("GET", "PUT", "PATCH", "POST", "DELETE")
     ),
     ErrorCase("PUT", f"{A}/a", {"description": "x"}, 400, "The target field is required..."),
-    ErrorCase("PUT", f"{A}/a", {"target": NOBODY}, 404, "Image '...' not found"),
+    ErrorCase("PUT", f"{A}/a", {"target": NOBODY}, 404, "Image not found"),
     *(
         ErrorCase(method, f"{A}/a", {}, 412, "ETag doesn't match: ... vs abc", {"If-Match": "abc"})
         for method in ("PUT", "PATCH")
     ),
     ErrorCase("PATCH", f"{A}/a", {"target": 5}, 400, "..."),
-    ErrorCase("POST", f"{A}/a", {"name": "b"}, 409, "Alias 'b' already in use"),
+    ErrorCase("POST", f"{A}/a", {"name": "b"}, 409, 'Alias "b" already exists'),
 )
 def test_alias_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
     row.check(server, names)
@@ -157,39 +157,51 @@ def test_alias_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> 
 
 @error_cases(
     ErrorCase("POST", P, {}, 400, "No name provided..."),
-    ErrorCase("POST", P, {"name": "free"}, 400, "The profile already exists"),
+    ErrorCase("POST", P, {"name": "free"}, 400, 'Error inserting "free" into database: The profile already exists'),
     ErrorCase("POST", P, {"name": "a/b"}, 400, "Profile names may not contain slashes"),
-    *(ErrorCase("POST", P, {"name": name}, 400, f"Invalid profile name '{name}'") for name in (".", "..")),
+    *(ErrorCase("POST", P, {"name": name}, 400, f'Invalid profile name "{name}"') for name in (".", "..")),
     ErrorCase("POST", P, {"name": "x", "config": {"no.such": "1"}}, 400, "Unknown configuration key: no.such"),
-    ErrorCase("POST", P, {"name": "x", "devices": {"d": {}}}, 400, "Missing device type for device 'd'"),
+    ErrorCase(
+        "POST",
+        P,
+        {"name": "x", "devices": {"d": {}}},
+        400,
+        'Device validation failed for "d": Failed loading device "d": Missing device type in config',
+    ),
     ErrorCase("POST", P, {"name": "x", "config": []}, 400, "..."),
-    *(ErrorCase(method, f"{P}/nobody", None, 404, "Profile 'nobody' not found") for method in ("GET", "DELETE")),
+    *(ErrorCase(method, f"{P}/nobody", None, 404, "...Profile not found") for method in ("GET", "DELETE")),
     # LXD 3.3 returns 500 for these two and 201 for the third. Later versions and clients expect 404.
     *(
-        ErrorCase(method, f"{P}/nobody", {}, 404, "Failed to retrieve profile='nobody': not found")
+        ErrorCase(method, f"{P}/nobody", {}, 404, 'Failed to retrieve profile "nobody": Profile not found')
         for method in ("PUT", "PATCH")
     ),
-    ErrorCase("POST", f"{P}/nobody", {"name": "x"}, 404, "Profile 'nobody' not found"),
+    ErrorCase("POST", f"{P}/nobody", {"name": "x"}, 404, "...Profile not found"),
     *(
         ErrorCase(method, f"{P}/free", {}, 412, "ETag doesn't match: ... vs abc", {"If-Match": "abc"})
         for method in ("PUT", "PATCH")
     ),
     *(
-        ErrorCase(method, f"{P}/free", {"config": {"no.such": "1"}}, 500, "Unknown configuration key: no.such")
+        ErrorCase(method, f"{P}/free", {"config": {"no.such": "1"}}, 400, "Unknown configuration key: no.such")
         for method in ("PUT", "PATCH")
     ),
     *(
-        ErrorCase(method, f"{P}/free", {"devices": {"d": {}}}, 500, "Missing device type for device 'd'")
+        ErrorCase(
+            method,
+            f"{P}/free",
+            {"devices": {"d": {}}},
+            400,
+            'Device validation failed for "d": Failed loading device "d": Missing device type in config',
+        )
         for method in ("PUT", "PATCH")
     ),
     ErrorCase(
-        "PUT", f"{P}/default", {"devices": {}}, 500, "At least one container relies on this profile's root disk device."
+        "PUT", f"{P}/default", {"devices": {}}, 400, "At least one instance relies on this profile's root disk device"
     ),
-    ErrorCase("POST", f"{P}/default", {"name": "x"}, 403, "The 'default' profile cannot be renamed"),
-    ErrorCase("POST", f"{P}/free", {"name": "used"}, 409, "Name 'used' already in use"),
+    ErrorCase("POST", f"{P}/default", {"name": "x"}, 403, 'The "default" profile cannot be renamed'),
+    ErrorCase("POST", f"{P}/free", {"name": "used"}, 409, 'Name "used" already in use'),
     ErrorCase("POST", f"{P}/free", {"name": "a/b"}, 400, "Profile names may not contain slashes"),
     ErrorCase("POST", f"{P}/free", {"name": ""}, 400, "No name provided..."),
-    ErrorCase("DELETE", f"{P}/default", None, 403, "The 'default' profile cannot be deleted"),
+    ErrorCase("DELETE", f"{P}/default", None, 403, 'The "default" profile cannot be deleted'),
     ErrorCase("DELETE", f"{P}/used", None, 400, "Profile is currently in use..."),
 )
 def test_profile_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
@@ -198,7 +210,7 @@ def test_profile_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -
 
 @error_cases(
     *(
-        ErrorCase(method, f"{O}/nobody{more}", None, 404, "Operation 'nobody' not found")
+        ErrorCase(method, f"{O}/nobody{more}", None, 404, "Operation not found")
         for method, more in (("GET", ""), ("GET", "/wait"), ("DELETE", ""))
     ),
     ErrorCase("GET", f"{O}/@task/wait?timeout=soon", None, 500, "..."),

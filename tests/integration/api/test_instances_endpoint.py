@@ -61,7 +61,7 @@ def test_request_for_unknown_project_is_rejected(cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles?project=default", {"name": "kept"})
     cluster[1].lxc("--project", "staging", "profile", "delete", "kept", check=False)
     for method, path in (("DELETE", "/1.0/profiles/kept"), ("GET", "/1.0/instances"), ("POST", "/1.0/profiles")):
-        with pytest.raises(ApiError, match="^Project 'staging' not found$") as refused:
+        with pytest.raises(ApiError, match='^Project not found. Check the name "staging"$') as refused:
             cluster[1].call(method, f"{path}?project=staging", {"name": "new"} if method == "POST" else None)
         assert refused.value.code == 404
     assert cluster[1].get("/1.0/profiles?project=") == ["/1.0/profiles/default", "/1.0/profiles/kept"]

@@ -136,7 +136,7 @@ def test_client_adds_itself_with_trust_password(server: Daemon, client: tuple[Ke
     assert curl(server, "-d", wrong, f"{url}/certificates", pair=paths)[0] == 403
     other = json.dumps({"type": "server", "password": PASSWORD})
     status, body = curl(server, "-d", other, f"{url}/certificates", pair=paths)
-    assert (status, body["error"]) == (400, "Unknown request type server")
+    assert (status, body["error"]) == (400, "Invalid certificate type")
     right = json.dumps({"type": "client", "password": PASSWORD})
     assert curl(server, "-d", right, f"{url}/certificates", pair=paths)[0] == 201
     assert curl(server, f"{url}/profiles", pair=paths)[0] == 200
@@ -165,7 +165,7 @@ def test_certificate_can_be_renamed_but_not_retyped(server: Daemon) -> None:
     assert server.get(url)["name"] == "desk"
     with pytest.raises(ApiError, match="ETag doesn't match"):
         server.call("PUT", url, {"name": "x", "type": "client"}, {"If-Match": headers["etag"]})
-    with pytest.raises(ApiError, match="^Unknown request type server$") as refused:
+    with pytest.raises(ApiError, match="^Invalid certificate type$") as refused:
         server.put(url, {"name": "desk", "type": "server"})
     assert refused.value.code == 400
     server.delete(url)
@@ -221,7 +221,7 @@ def test_resources_report_pool_usage(server: Daemon, directory: Path) -> None:
     assert pool["inodes"]["total"] == disk.f_files > pool["inodes"]["used"] > 0
     info = server.lxc("storage", "info", "default", "--bytes").stdout.decode()
     assert f'total space: "{pool["space"]["total"]}"' in info or str(pool["space"]["total"]) in info
-    with pytest.raises(ApiError, match="No cluster member called 'm9'"):
+    with pytest.raises(ApiError, match='Cluster member not found. Check the name "m9"'):
         server.get("/1.0/resources?target=m9")
 
 
@@ -262,13 +262,25 @@ def test_operations_have_descriptions(server: Daemon) -> None:
         ("POST", "/1.0/profiles", b"", 400, ""),
         ("POST", "/1.0/profiles", {"name": 5}, 400, ""),
         ("POST", "/1.0/profiles", {"name": "a/b"}, 400, "Profile names may not contain slashes"),
-        ("POST", "/1.0/profiles", {"name": "a\nb"}, 400, "Invalid profile name 'a\nb'"),
+        ("POST", "/1.0/profiles", {"name": "a\nb"}, 400, 'Invalid profile name "a\nb"'),
         ("POST", "/1.0/profiles", {"name": "x", "config": {"nope": "1"}}, 400, "Unknown configuration key: nope"),
-        ("POST", "/1.0/profiles", {"name": "x", "devices": {"d": {}}}, 400, "Missing device type for device 'd'"),
-        ("POST", "/1.0/profiles", {"name": "default"}, 400, "The profile already exists"),
-        ("PUT", "/1.0/profiles/nobody", {}, 404, "Failed to retrieve profile='nobody': not found"),
+        (
+            "POST",
+            "/1.0/profiles",
+            {"name": "x", "devices": {"d": {}}},
+            400,
+            'Device validation failed for "d": Failed loading device "d": Missing device type in config',
+        ),
+        (
+            "POST",
+            "/1.0/profiles",
+            {"name": "default"},
+            400,
+            'Error inserting "default" into database: The profile already exists',
+        ),
+        ("PUT", "/1.0/profiles/nobody", {}, 404, 'Failed to retrieve profile "nobody": Profile not found'),
         ("GET", "/1.0/profiles/%2e%2e%2f", None, 404, "not found"),
-        ("POST", "/1.0/containers", {"name": "x", "source": {"type": "dream"}}, 400, "unknown source type dream"),
+        ("POST", "/1.0/containers", {"name": "x", "source": {"type": "dream"}}, 400, "Unknown source type dream"),
         ("GET", "/1.0/containers/nobody", None, 404, "Instance not found"),
         ("PUT", "/1.0/containers/nobody/state", {"action": "start"}, 404, "Instance not found"),
         (
@@ -276,9 +288,9 @@ def test_operations_have_descriptions(server: Daemon) -> None:
             "/1.0/operations/11111111-1111-4111-8111-111111111111",
             None,
             404,
-            "Operation '11111111-1111-4111-8111-111111111111' not found",
+            "Operation not found",
         ),
-        ("POST", "/1.0/networks", {"name": "x"}, 400, "Interface name is too short (minimum 2 characters)"),
+        ("POST", "/1.0/networks", {"name": "x"}, 400, "Network interface is too short (minimum 2 characters)"),
         ("POST", "/1.0/storage-pools", {"name": "p"}, 400, "No driver provided"),
         ("POST", "/1.0/images", {}, 500, "Invalid images JSON"),
     ],
@@ -388,6 +400,11 @@ def test_configuration_metadata_describes_accepted_keys(server: Daemon) -> None:
     }
     assert keys("server", "core")["core.https_address"]["scope"] == "local"
     assert keys("device-nic", "device-conf")["mtu"]["type"] == "integer"
+    for driver in ("btrfs", "ceph", "dir", "lvm", "zfs"):  # As Terraform's LXD provider reads them.
+        assert keys(f"storage-{driver}", "pool-conf")["source"]["scope"] == "local"
+        assert ("zfs.export" in keys(f"storage-{driver}", "pool-conf")) == (driver == "zfs")
+        assert ("lvm.stripes" in keys(f"storage-{driver}", "volume-conf")) == (driver == "lvm")
+    assert "ipv4.ovn.ranges" in keys("network-bridge", "network-conf")
     samples = {"bool": "true", "integer": "1"}
     typed = {name: samples[fields["type"]] for name, fields in limits.items() if fields["type"] in samples}
     assert len(set(typed.values())) == 2

@@ -492,7 +492,7 @@ def test_foreign_operation_and_trust_token_look_missing(cluster: Cluster, newcom
         id = json.loads(cluster[1].request("POST", path, body)[2])["metadata"]["id"]
         for method, suffix in (("GET", ""), ("GET", "/wait"), ("DELETE", "")):
             status, text = newcomer.request(cluster[2], method, f"/1.0/operations/{id}{suffix}")
-            assert (status, json.loads(text)["error"]) == (404, f"Operation '{id}' not found")
+            assert (status, json.loads(text)["error"]) == (404, "Operation not found")
         assert id not in str(newcomer.call(cluster[2], "GET", "/1.0/operations?all-projects=true"))
 
 

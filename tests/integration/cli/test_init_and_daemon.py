@@ -76,7 +76,10 @@ def test_init_auto_succeeds_and_failed_preseed_rolls_back(servers: Cluster) -> N
     assert (failed.returncode, failed.stderr.decode().strip()) == (1, "Error: Unknown configuration key: nope")
     assert second.get("/1.0")["config"] == {}
     assert second.get("/1.0/storage-pools") == []
-    for entry, message in (({"confg": {}}, b'unknown field "confg"'), ({"project": "web"}, b"'web' not found")):
+    for entry, message in (
+        ({"confg": {}}, b'unknown field "confg"'),
+        ({"project": "web"}, b'Project not found. Check the name "web"'),
+    ):
         preseed = json.dumps({"profiles": [{"name": "default", **entry}]}).encode()
         assert message in second.command("init", "--preseed", stdin=preseed, check=False).stderr
     both = second.command("init", "--auto", "--preseed", check=False)

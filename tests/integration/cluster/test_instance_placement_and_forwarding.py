@@ -65,14 +65,14 @@ def test_running_container_is_copied_locally_and_to_another_member(cluster: Clus
     assert cluster[2].get(f"/1.0/containers/{source}")["status"] == "Running"
     cluster[1].lxc("delete", far)
     refused = cluster[2].lxc("copy", source, far, "--target", "m3", "--storage", "nowhere", check=False)
-    assert b'The "nowhere" storage pool doesn\'t exist' in refused.stderr
+    assert b"Storage pool not found" in refused.stderr
     # A copy request without configuration inherits the source's.
     asked = {"type": "copy", "source": f"{source}/s0"}
     cluster[1].post("/1.0/containers?target=m2", {"name": far, "source": asked})
     assert cluster[1].get(f"/1.0/containers/{far}")["config"]["user.of"] == "source"
     assert cluster[1].request("GET", url.format(far))[2] == b"before"
     cluster[1].lxc("start", far)
-    with pytest.raises(ApiError, match=f"^Container '{far}' already exists$"):
+    with pytest.raises(ApiError, match='This "instances" entry already exists$'):
         cluster[1].post("/1.0/containers?target=m3", {"name": far, "source": asked})
 
 
@@ -114,7 +114,7 @@ def test_default_placement_picks_least_loaded_member(cluster: Cluster, names: li
     for name in names:
         cluster[1].post("/1.0/containers", {"name": name, "source": {"type": "none"}})
     assert {cluster[2].get(f"/1.0/containers/{name}")["location"] for name in names} == {"m1", "m2", "m3"}
-    with pytest.raises(ApiError, match="^No cluster member called 'm9'$"):
+    with pytest.raises(ApiError, match='^Cluster member not found. Check the name "m9"$'):
         cluster[1].post("/1.0/containers?target=m9", {"name": "x", "source": {"type": "none"}})
 
 
@@ -152,7 +152,7 @@ def test_placement_avoids_member_that_just_crashed(cluster: Cluster, names: list
 def test_container_name_is_unique_across_cluster(cluster: Cluster, names: list[str]) -> None:
     body = {"name": names[0], "source": {"type": "none"}}
     cluster[1].post("/1.0/containers?target=m1", body)
-    with pytest.raises(ApiError, match=f"^Container '{names[0]}' already exists$"):
+    with pytest.raises(ApiError, match='This "instances" entry already exists$'):
         cluster[2].post("/1.0/containers?target=m2", body)
 
 

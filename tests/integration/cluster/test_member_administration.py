@@ -126,7 +126,7 @@ def test_member_settings_are_edited_and_validated(servers: Cluster, api: Daemon)
         "Invalid cluster configuration key": {"config": {"colour": "red"}},
         "scheduler.instance": {"config": {"scheduler.instance": "some"}},
         "at least one group": {"groups": []},
-        'group "none" not found': {"groups": ["none"]},
+        'Cluster group not found. Check the name "none"': {"groups": ["none"]},
         '"event-hub" role is not supported': {"roles": ["event-hub"]},
         "Invalid cluster role": {"roles": ["king"]},
     }
@@ -157,7 +157,7 @@ def test_groups_and_scheduler_decide_the_placement(api: Daemon) -> None:
         "": r"m2 is in none of the project's .* \(ssd\); m3 has scheduler.instance=group; m4 is a witness$",
         "m2": "isn't allowed to use this cluster member",
         "@default": "isn't allowed to use this cluster group",
-        "@fast": 'group "fast" not found',
+        "@fast": 'Cluster group not found. Check the name "fast"',
     }
     for target, message in refusals.items():
         with pytest.raises(ApiError, match=message):

@@ -85,7 +85,7 @@ def test_non_idempotent_request_rejects_transaction_id(cluster: Cluster) -> None
 
 
 def test_cluster_error_messages_match_lxd(cluster: Cluster) -> None:
-    with pytest.raises(ApiError, match="^Node 'm9' not found$") as missing:
+    with pytest.raises(ApiError, match='^Cluster member not found. Check the name "m9"$') as missing:
         cluster[1].get("/1.0/cluster/members/m9")
     assert missing.value.code == 404
     with pytest.raises(ApiError, match="already exists") as taken:

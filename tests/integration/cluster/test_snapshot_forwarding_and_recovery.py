@@ -51,7 +51,7 @@ def test_snapshots_through_any_member(cluster: Cluster, name: str) -> None:
     assert third.get(f"/1.0/containers/{name}-copy/snapshots/after")["name"] == f"{name}-copy/after"
     third.delete(f"/1.0/containers/{name}-copy/snapshots/after")
     assert first.get(f"/1.0/containers/{name}-copy/snapshots") == []
-    with pytest.raises(ApiError, match="^snapshot .*/after does not exist$"):
+    with pytest.raises(ApiError, match="^Snapshot .*/after does not exist$"):
         third.put(f"/1.0/containers/{name}-copy", {"restore": "after"})
 
 
@@ -83,7 +83,7 @@ def test_backups_through_any_member(cluster: Cluster, name: str) -> None:
     content = third.request("GET", f"/1.0/containers/{name}/backups/b/export")[2]
     assert content == first.request("GET", f"/1.0/containers/{name}/backups/b/export")[2]
     assert [len(list((member.directory / "backups").glob("*"))) for member in cluster.members] == [0, 1, 0]
-    with pytest.raises(ApiError, match=f"^Container '{name}' already exists$"):
+    with pytest.raises(ApiError, match='This "instances" entry already exists$'):
         third.call("POST", "/1.0/containers", content, HEADERS)
     first.delete(f"/1.0/containers/{name}")
     assert not list((cluster[2].directory / "backups").glob("*"))

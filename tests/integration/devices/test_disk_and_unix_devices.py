@@ -97,7 +97,7 @@ def test_detach_spares_device_with_same_name_prefix(make: ContainerFactory) -> N
 def test_missing_disk_source_is_rejected_unless_optional(make: ContainerFactory) -> None:
     box = make()
     disk = {"type": "disk", "source": "/no/such", "path": "/mnt/x"}
-    with pytest.raises(ApiError, match=r"^Missing source '/no/such' for disk 'one'$"):
+    with pytest.raises(ApiError, match=r'^Missing source path "/no/such" for disk "one"$'):
         box.add_devices(one=disk)
     assert "one" not in box.api.get(box.url)["devices"]
     box.add_devices(
@@ -174,7 +174,7 @@ def test_host_mount_propagates_to_shared_disk(
         subprocess.run([*in_holder, "mount", "-t", "tmpfs", "tmpfs", shared / "later"], check=True)
         subprocess.run([*in_holder, "touch", shared / "later" / "seen"], check=True)
         assert box.has_path("/mnt/shared/later/seen") and not box.has_path("/mnt/private/later/seen")
-        with pytest.raises(ApiError, match=r"^Invalid propagation mode 'wide'$"):
+        with pytest.raises(ApiError, match=r'Invalid propagation mode "wide"$'):
             box.add_devices(open=disk | {"path": "/mnt/shared", "propagation": "wide"})
         box.remove_devices("open", "closed")
     finally:
@@ -237,17 +237,17 @@ def test_block_device_can_be_opened(either: RunningContainer) -> None:
 def test_invalid_unix_device_is_rejected(make: ContainerFactory) -> None:
     box = make()
     for device, message in [
-        ({}, 'Unix device entry is missing the required "source" or "path" property.'),
+        ({}, 'Unix device entry is missing the required "source" or "path" property'),
         (
             {"source": "/dev/nothing"},
-            "The device path doesn't exist on the host and major/minor wasn't specified.",
+            "The device path doesn't exist on the host and major/minor wasn't specified",
         ),
         ({"path": "/dev/x", "major": "1"}, "Both major and minor must be supplied for device: /dev/x"),
-        ({"source": "/dev/vda"}, "Path specified for unix-char device is a block device."),
+        ({"source": "/dev/vda"}, "Path specified for unix-char device is a block device"),
     ]:
         with pytest.raises(ApiError) as refused:
             box.add_devices(one={"type": "unix-char", **device})
-        assert str(refused.value) == message
+        assert str(refused.value).endswith(f": {message}")
 
 
 @pytest.mark.extension("unix_device_hotplug")

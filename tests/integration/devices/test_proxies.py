@@ -135,7 +135,7 @@ def test_port_in_use_and_invalid_config_are_rejected(box: Box) -> None:
     ]:
         with pytest.raises(ApiError) as refused:
             box.plug(listen, connect, **more)
-        assert str(refused.value) == message
+        assert str(refused.value).endswith(f": {message}")
 
 
 @pytest.mark.extension("proxy_tcp_udp_multi_port_handling")
@@ -281,7 +281,7 @@ def test_proxy_survives_daemon_restart_and_can_be_removed(box: Box, cluster: Clu
 @pytest.mark.extension("proxy_nat")
 def test_nat_proxy_forwards_to_static_address(box: Box, cluster: Cluster) -> None:
     host, more = cluster[1].address.partition(":")[0], {"nat": "true"}
-    with pytest.raises(ApiError, match="^NIC IP doesn't match proxy target IP"):
+    with pytest.raises(ApiError, match="^Invalid devices: NIC IP doesn't match proxy target IP"):
         box.plug(f"tcp:{host}:8100-8101", "tcp:10.95.0.50:80", **more)
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0", "ipv4.address": "10.95.0.50"}
     box.api.patch(box.url, {"devices": {"eth0": nic}})

@@ -130,7 +130,7 @@ def test_sriov_function_is_allocated_and_restored(server: Daemon, fingerprint: s
     assert before.keys() - links(server).keys() == {"card0v0", "card0v1"}
     with pytest.raises(ApiError, match="^All virtual functions of sriov device 'card0' seem to be in use$"):
         one.plug(more=ETHERNET | {"name": "eth2"})
-    with pytest.raises(ApiError, match="^Parent device 'eth0' doesn't support SR-IOV$"):
+    with pytest.raises(ApiError, match='^Parent device "eth0" doesn\'t support SR-IOV$'):
         one.plug(more=ETHERNET | {"name": "eth2", "parent": "eth0"})
     server.kill()
     server.start().wait_ready()

@@ -81,7 +81,7 @@ def test_simplestreams_image_is_downloaded(site: https_server.HttpsSite, member:
 
 def test_index_is_cached_and_fingerprint_prefix_matches(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/hour")
-    with pytest.raises(ApiError, match="^The requested image couldn't be found.$"):
+    with pytest.raises(ApiError, match="^The requested image couldn't be found$"):
         member.post(IMAGES, {"source": streams.source(alias="nobody")})
     member.post(CONTAINERS, {"name": "hour", "source": streams.source(fingerprint=streams.fingerprint[:12])})
     assert site.requests.count("GET /hour/streams/v1/index.json") == 1

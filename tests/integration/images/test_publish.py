@@ -67,7 +67,7 @@ def test_container_and_snapshot_are_published(server: Daemon, container: str, pu
 
 def test_snapshot_of_running_container_is_published(server: Daemon, container: str, published: Any) -> None:
     server.put(f"/1.0/containers/{container}/state", {"action": "start"})
-    with pytest.raises(ApiError, match="^Cannot export a running container as an image"):
+    with pytest.raises(ApiError, match="^Cannot export a running instance as an image"):
         published("container", container)
     server.lxc("publish", f"{container}/before", "--alias", "then", "os=Then")
     fingerprint = server.get(f"{IMAGES}/aliases/then")["target"]
@@ -99,7 +99,7 @@ def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container:
         ("snapshot", "", "No source provided"),
         ("snapshot", container, "Not a snapshot"),
         ("container", f"{container}/before", "This is a snapshot"),
-        ("snapshot", f"{container}/nobody", "Snapshot 'nobody' not found"),
+        ("snapshot", f"{container}/nobody", 'Failed to fetch snapshot "nobody" of instance'),
         ("container", "nobody", "Instance not found"),
     ]:
         with pytest.raises(ApiError) as refusal:

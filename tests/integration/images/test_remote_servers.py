@@ -189,8 +189,8 @@ def test_unavailable_image_fails_with_lxd_error_message(other: Daemon, member: D
     for wanted, message in (
         (source(other, alias="nobody"), "not found"),
         (source(other, alias="private"), "not found"),
-        (source(other, fingerprint=private), f"Image '{private}' not found"),
-        (source(other, fingerprint=private, secret="0" * 64), f"Image '{private}' not found"),
+        (source(other, fingerprint=private), "Image not found"),
+        (source(other, fingerprint=private, secret="0" * 64), "Image not found"),
         ({**source(other, alias="x"), "certificate": certificate(member)}, "the server presented certificate"),
         ({**source(other, alias="x"), "certificate": ""}, "certificate verify failed"),
         ({**source(other, alias="x"), "certificate": "x"}, "Invalid certificate"),

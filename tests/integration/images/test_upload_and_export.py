@@ -125,7 +125,7 @@ def test_image_without_metadata_is_rejected(server: Daemon) -> None:
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as tar:
         tar.addfile(tarfile.TarInfo("rootfs"))
-    with pytest.raises(ApiError, match=r"Could not extract image metadata.yaml from tar: "):
+    with pytest.raises(ApiError, match="Metadata tarball is missing metadata.yaml"):
         upload(server, out.getvalue())
 
 
@@ -210,7 +210,7 @@ def test_create_update_and_rename_aliases(server: Daemon, image: bytes) -> None:
     }
     for body, code, message in (
         ({"name": "x"}, 400, "name and target are required"),
-        ({"name": "bb/edge", "target": first}, 409, "Alias 'bb/edge' already exists"),
+        ({"name": "bb/edge", "target": first}, 409, 'Alias "bb/edge" already exists'),
         ({"name": "x", "target": "ff" * 32}, 404, "not found"),
     ):
         with pytest.raises(ApiError, match=message) as refused:
@@ -309,7 +309,7 @@ def test_corrupt_image_from_peer_is_rejected(cluster: Cluster) -> None:
     content[len(content) // 2] ^= 1
     path.write_bytes(content)
     body = {"name": "bad", "source": {"type": "image", "fingerprint": fingerprint}}
-    with pytest.raises(ApiError, match="image not available on any online node"):
+    with pytest.raises(ApiError, match="Image not available on any online node"):
         cluster[1].post("/1.0/containers?target=m2", body)
     assert not _has(cluster[2], fingerprint)
     cluster[1].delete(f"{IMAGES}/{fingerprint}")

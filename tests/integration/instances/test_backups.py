@@ -120,7 +120,7 @@ def test_compression_comes_from_request_or_server_config(server: Daemon, name: s
 def test_import_does_not_replace_existing_container(server: Daemon, name: str) -> None:
     content = export(server, name)
     write(server, name, "since")
-    with pytest.raises(ApiError, match=f"^Container '{name}' already exists$"):
+    with pytest.raises(ApiError, match='This "instances" entry already exists$'):
         import_backup(server, content)
     assert read_marker(server, name) == "since"
     assert not list((server.directory / "backups").iterdir())
@@ -188,9 +188,9 @@ def test_list_rename_and_delete_backups(server: Daemon, name: str) -> None:
     assert server.request("GET", f"{here}/other/export")[0] == 200
     for method, path, body, message in [
         ("POST", here, {"name": "a/b"}, "Backup names may not contain slashes"),
-        ("POST", here, {"name": "other"}, f"backup '{name}/other' already exists"),
+        ("POST", here, {"name": "other"}, f'Create backup: Backup "{name}/other" already exists'),
         ("POST", f"{here}/other", {"name": "a/b"}, "Backup names may not contain slashes"),
-        ("POST", f"{here}/other", {"name": "backup4"}, f"backup '{name}/backup4' already exists"),
+        ("POST", f"{here}/other", {"name": "backup4"}, f'Create backup: Backup "{name}/backup4" already exists'),
         ("GET", f"{here}/nobody", None, "Load backup from database: Instance backup not found"),
         ("DELETE", f"{here}/nobody", None, "Load backup from database: Instance backup not found"),
     ]:
@@ -229,7 +229,7 @@ def tarball(**texts: str) -> bytes:
         ),
         (
             tarball(index_yaml="name: ../x\npool: default", container__backup_yaml=DESCRIPTION),
-            *(400, "^Container name isn't a valid hostname"),
+            *(400, "^Invalid instance name"),
         ),
         (
             tarball(

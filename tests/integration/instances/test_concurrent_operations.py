@@ -241,11 +241,11 @@ def test_command_during_long_operation(member: Daemon, driver: str, name: str, c
         if command in long.allowed:
             COMMANDS[command](member, operation)
         else:
-            refusal = f"Container is busy running a {long.work} operation"
+            refusal = f'Instance is busy running a "{long.work}" operation'
             if command == "cancel":
                 refusal = "This operation can't be cancelled"
             elif is_stopped and command in ("stop", "restart"):
-                refusal = "The container is already stopped"
+                refusal = "The instance is already stopped"
             with pytest.raises(ApiError, match=f"^{refusal}$"):
                 COMMANDS[command](member, operation)
         assert member.get("/1.0")["auth"] == "trusted"
@@ -356,7 +356,7 @@ def test_snapshots_are_locked_while_running_container_is_exported(member: Daemon
             partial(member.post, f"{URL}/snapshots/s0", {"name": "s1"}),
             partial(member.put, URL, {"restore": "s0"}),
         ):
-            with pytest.raises(ApiError, match="busy running a backup operation"):
+            with pytest.raises(ApiError, match='busy running a "backup" operation'):
                 request()
     assert error_of(member, operation) == ""
     member.delete(f"{URL}/snapshots/s0")
@@ -366,7 +366,7 @@ def test_copy_that_waited_for_a_move_says_where_the_container_went(member: Daemo
     create(member, "default", running=False)
     with held(member, SENDING, "POST", f"{URL}?target=m2", {"migration": True}) as move:
         copy = begin(member, "POST", "/1.0/instances?target=m1", COPY)
-        with pytest.raises(ApiError, match="busy running a move operation"):
+        with pytest.raises(ApiError, match='busy running a "move" operation'):
             member.post(f"{URL}/backups", {"name": "b"})
     assert error_of(member, move) == ""
     assert "has just moved to another member" in error_of(member, copy)

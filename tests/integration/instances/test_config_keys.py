@@ -185,8 +185,12 @@ def test_invalid_profile_change_is_saved_and_lists_failed_containers(boxes: Any,
         for content, words, names in (
             ({"config": {"raw.lxc": "lxc.no.such = 1"}}, "Failed to load raw.lxc", both),
             ({"config": {"raw.idmap": "both 1"}}, "invalid raw.idmap line both 1", both),
-            ({"devices": {"d": volume}}, 'The "nobody" storage pool doesn\'t exist.', both),
-            ({"config": {"raw.seccomp": "2"}}, "raw.seccomp is mutually exclusive with security.syscalls*", on),
+            (
+                {"devices": {"d": volume}},
+                'Failed add validation for device "d": Failed to get storage pool "nobody": Storage pool not found',
+                both,
+            ),
+            ({"config": {"raw.seccomp": "2"}}, "Invalid config: raw.seccomp is mutually exclusive with", on),
             ({"config": {"linux.kernel_modules": "no_such"}}, "Failed to load kernel module 'no_such': ", on),
         ):
             with pytest.raises(ApiError) as caught:

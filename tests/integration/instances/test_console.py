@@ -117,6 +117,6 @@ def test_console_session_ends_when_container_stops(
     assert client.process.wait(10) == 0, client.rest()
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "start"})
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "freeze"})
-    with pytest.raises(ApiError, match=r"^Container is frozen"):
+    with pytest.raises(ApiError, match=r"^Instance is frozen"):
         cluster[2].post(f"/1.0/containers/{container}/console", {})
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "unfreeze"})

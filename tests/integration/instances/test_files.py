@@ -113,7 +113,7 @@ def test_delete_file_and_empty_directory(server: Daemon, container: str) -> None
     server.lxc("file", "delete", f"{container}/root/gone/file")
     server.delete(f"/1.0/containers/{container}/files?path=/root/gone")
     assert get(server, container, "/root/gone")[0] == 404
-    with pytest.raises(ApiError, match="^File '/root/gone' not found$"):
+    with pytest.raises(ApiError, match="^Not Found. File '/root/gone' not found$"):
         server.delete(f"/1.0/containers/{container}/files?path=/root/gone")
     with pytest.raises(ApiError, match="not empty"):
         server.delete(f"/1.0/containers/{container}/files?path=/etc")
@@ -177,7 +177,7 @@ def test_invalid_file_requests_are_rejected(server: Daemon, container: str) -> N
     assert server.request("GET", f"/1.0/containers/{container}/files")[0] == 400
     headers: Any
     for path, headers, message in [
-        ("/no/such/file", {}, "^Directory '/no/such' does not exist in the container$"),
+        ("/no/such/file", {}, "^Not Found. Directory '/no/such' does not exist in the container$"),
         ("/etc", {}, "^Path already exists as a directory"),
         ("/root/x", {"type": "pipe"}, "^Bad file type: pipe$"),
     ]:

@@ -82,7 +82,7 @@ def test_image_properties_become_config_keys(server: Daemon, name: str, fingerpr
         f"image.{key}": value for key, value in properties.items()
     }
     assert config["volatile.base_image"] == fingerprint
-    with pytest.raises(ApiError, match="Image keys can only be set on containers"):
+    with pytest.raises(ApiError, match="Image keys can only be set on instances"):
         server.post("/1.0/profiles", {"name": "images", "config": {"image.os": "x"}})
 
 
@@ -135,12 +135,12 @@ def test_clean_stop_times_out_and_forced_stop_overrides_it(server: Daemon, name:
     init = server.get(f"/1.0/containers/{name}/state")["pid"]
     subprocess.run(["kill", "-STOP", str(init)], check=True)
     change(server, name, "freeze")
-    with pytest.raises(ApiError, match="^shutting down the container failed"):
+    with pytest.raises(ApiError, match="Failed shutting down instance"):
         change(server, name, "stop", timeout=1)
     assert server.get(f"/1.0/containers/{name}")["status"] == "Running"  # The stop thawed the container.
     waiting = server.request("PUT", f"/1.0/containers/{name}/state", {"action": "stop", "timeout": -1})
     assert waiting[0] == 202
-    with pytest.raises(ApiError, match="^Container is busy running a stop operation$"):
+    with pytest.raises(ApiError, match='^Instance is busy running a "stop" operation$'):
         change(server, name, "freeze")
     change(server, name, "stop", force=True)
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
@@ -198,7 +198,7 @@ def test_limits_apply_live_and_invalid_limit_changes_nothing(server: Daemon, nam
     change(server, name, "start")
     server.patch(f"/1.0/containers/{name}", {"config": {"limits.processes": "50", "limits.memory": "96MiB"}})
     assert limits_of(server, name)["pids.max"] == "50"
-    with pytest.raises(ApiError, match="^Invalid value: lots .*limits.memory"):
+    with pytest.raises(ApiError, match="^Invalid config: Invalid value: lots.*limits.memory"):
         server.patch(f"/1.0/containers/{name}", {"config": {"limits.memory": "lots"}})
     is_v1 = detect().version("memory") == 1
     if is_v1:  # It refuses a limit below the usage; v2 accepts that and kills processes.
@@ -219,7 +219,7 @@ def test_update_is_atomic(server: Daemon, name: str) -> None:
     assert server.get(f"/1.0/containers/{name}")["config"] == before["config"]
     fields: Any
     for fields, message in [
-        ({"profiles": ["nobody"]}, "Profile doesn't exist: nobody"),
+        ({"profiles": ["nobody"]}, "Profile not found"),
         ({"profiles": []}, r"No root device could be found\."),
         ({"devices": {"root": {"type": "disk", "path": "/", "pool": "other"}}}, 'pool name to "other"'),
     ]:
@@ -233,7 +233,7 @@ def test_rename_keeps_files(server: Daemon, name: str) -> None:
     server.request("POST", f"/1.0/containers/{name}/files?path=/root/mark", b"here")
     server.post(f"/1.0/containers/{name}", {"name": f"{name}-new"})
     assert server.request("GET", f"/1.0/containers/{name}-new/files?path=/root/mark")[2] == b"here"
-    with pytest.raises(ApiError, match=f"^Name '{name}-new' already in use$"):
+    with pytest.raises(ApiError, match=f'^Name "{name}-new" already in use$'):
         server.post(f"/1.0/containers/{name}-new", {"name": f"{name}-new"})
     server.delete(f"/1.0/containers/{name}-new")
 

@@ -126,18 +126,18 @@ def test_copy_of_running_container_starts(server: Daemon, image: bytes, name: st
 def test_invalid_copy_fails_with_lxd_error_message(server: Daemon, name: str) -> None:
     more: Any
     for source, more, message in [
-        ("", {}, "must specify a source container"),
+        ("", {}, "Must specify a source instance"),
         ("nobody", {}, "Instance not found"),
-        (f"{name}/nobody", {}, "Snapshot 'nobody' not found"),
+        (f"{name}/nobody", {}, 'Failed to fetch snapshot "nobody" of instance'),
         (
             *(name, {"stateful": True}),
-            f'Copying stateful containers requires that source "{name}" and target "{name}-copy" name be identical',
+            f'Copying stateful instances requires that source "{name}" and target "{name}-copy" name be identical',
         ),
-        (name, {"profiles": ["nobody"]}, "Requested profile 'nobody' doesn't exist"),
+        (name, {"profiles": ["nobody"]}, 'Requested profile "nobody" doesn\'t exist'),
     ]:
         with pytest.raises(ApiError) as refusal:
             copy(server, source, f"{name}-copy", **more)
         assert str(refusal.value).startswith(message)
-    with pytest.raises(ApiError, match=f"^Container '{name}' already exists$"):
+    with pytest.raises(ApiError, match='This "instances" entry already exists$'):
         copy(server, name, name)
     assert server.request("GET", f"/1.0/containers/{name}-copy")[0] == 404

@@ -78,8 +78,8 @@ def test_invalid_template_request_fails_with_lxd_error_message(cluster: Cluster,
         ("DELETE", f"{url(container)}/templates", 400, "missing path argument"),
         ("POST", url(container, "a/b"), 500, "Invalid template filename"),
         ("PUT", url(container, ".."), 500, "Invalid template filename"),
-        ("DELETE", url(container, "nobody"), 404, "Path 'nobody' not found"),
-        ("GET", url(container, "nobody"), 404, "Path 'nobody' not found"),
+        ("DELETE", url(container, "nobody"), 404, 'Template "nobody" not found'),
+        ("GET", url(container, "nobody"), 404, 'Template "nobody" not found'),
         ("GET", url("nobody"), 404, "Instance not found"),
     ]:
         for member in (cluster[1], cluster[2]):

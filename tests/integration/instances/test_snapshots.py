@@ -137,22 +137,27 @@ def test_invalid_snapshot_request_fails_with_lxd_error_message(server: Daemon, n
     server.post(f"{here}/snapshots", {"name": "before"})
     server.post(f"{here}/snapshots", {"name": "other"})
     for method, path, body, message in [
-        ("POST", f"{here}/snapshots", {"name": "a/b"}, "Snapshot names may not contain slashes"),
+        ("POST", f"{here}/snapshots", {"name": "a/b"}, 'Invalid snapshot name: Cannot contain "/"'),
         ("POST", f"{here}/snapshots", {"name": ".."}, "Invalid snapshot name: '..'"),
-        ("POST", f"{here}/snapshots", {"name": "before"}, f"Snapshot '{name}/before' already exists"),
+        (
+            "POST",
+            f"{here}/snapshots",
+            {"name": "before"},
+            'Failed creating instance snapshot record "before": Add snapshot info',
+        ),
         (
             *("POST", f"{here}/snapshots", {"name": "s", "stateful": True}),
-            "Unable to create a stateful snapshot. The container isn't running.",
+            "Unable to create a stateful snapshot. The instance isn't running",
         ),
-        ("POST", f"{here}/snapshots/before", {"name": "a/b"}, "Snapshot names may not contain slashes"),
+        ("POST", f"{here}/snapshots/before", {"name": "a/b"}, 'Invalid snapshot name: Cannot contain "/"'),
         ("POST", f"{here}/snapshots/before", {"name": ""}, "Snapshot name must not be empty"),
         ("POST", f"{here}/snapshots/before", {"name": "other"}, f"Name '{name}/other' already in use"),
         ("POST", f"{here}/snapshots/before", {"migration": True}, "A new name for the container must be provided"),
-        ("POST", f"{here}/snapshots/nobody", {"name": "x"}, "Snapshot 'nobody' not found"),
-        ("DELETE", f"{here}/snapshots/nobody", None, "Snapshot 'nobody' not found"),
-        ("GET", f"{here}/snapshots/nobody", None, "Snapshot 'nobody' not found"),
-        ("PUT", f"{here}/snapshots/nobody", {}, "Snapshot 'nobody' not found"),
-        ("PUT", here, {"restore": "nobody"}, f"snapshot {name}/nobody does not exist"),
+        ("POST", f"{here}/snapshots/nobody", {"name": "x"}, 'Failed to fetch snapshot "nobody" of instance'),
+        ("DELETE", f"{here}/snapshots/nobody", None, 'Failed to fetch snapshot "nobody" of instance'),
+        ("GET", f"{here}/snapshots/nobody", None, 'Failed to fetch snapshot "nobody" of instance'),
+        ("PUT", f"{here}/snapshots/nobody", {}, 'Failed to fetch snapshot "nobody" of instance'),
+        ("PUT", here, {"restore": "nobody"}, f"Snapshot {name}/nobody does not exist"),
         (
             *("PUT", here, {"restore": "before", "stateful": True}),
             "Stateful snapshot restore requested by snapshot is stateless",

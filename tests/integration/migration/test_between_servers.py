@@ -252,9 +252,9 @@ def test_container_with_stalled_source_can_be_deleted(pair: tuple[Daemon, Daemon
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ({"source": {"type": "migration", "mode": "nosuch"}}, "Mode 'nosuch' not implemented"),
+        ({"source": {"type": "migration", "mode": "nosuch"}}, 'Mode "nosuch" not implemented'),
         ({"source": {"type": "migration", "mode": "push"}, "architecture": ""}, "Architecture isn't supported"),
-        ({"source": {"type": "migration", "mode": "push"}, "profiles": ["nosuch"]}, "profile 'nosuch' doesn't exist"),
+        ({"source": {"type": "migration", "mode": "push"}, "profiles": ["nosuch"]}, 'profile "nosuch" doesn\'t exist'),
         ({"source": {"type": "migration", "mode": "push", "live": True}}, "CRIU isn't installed on the destination"),
     ],
 )

@@ -97,7 +97,7 @@ def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
             pools[1].post("/1.0/containers/c1", {"migration": True, "pool": "fast"} | fields)
 
     refused("not found", pool="nowhere")
-    refused("Invalid container name", name="-x")
+    refused("Invalid instance name", name="-x")
     pools[1].lxc("move", "c1", "--storage", "default")  # A move to its current pool.
     foreign = pools[2].mounted / "storage-pools/fast/containers/c1"
     foreign.mkdir(parents=True)

@@ -21,14 +21,14 @@ def addresses(member: Daemon, name: str) -> set[str]:
     ("body", "message"),
     [
         ({}, "No name provided"),
-        ({"name": "a"}, r"Interface name is too short \(minimum 2 characters\)"),
-        ({"name": "a" * 16}, r"Interface name is too long \(maximum 15 characters\)"),
-        ({"name": "a b"}, "Interface name contains invalid characters"),
+        ({"name": "a"}, r"Network interface is too short \(minimum 2 characters\)"),
+        ({"name": "a" * 16}, r"Network interface is too long \(maximum 15 characters\)"),
+        ({"name": "a b"}, "Network interface contains invalid characters"),
         ({"name": "br1", "type": "ovn"}, 'Network type "ovn" is not supported'),
         ({"name": "br1", "type": "macvlan"}, 'requires the key "parent"'),
         ({"name": "lxdbr0"}, "The network already exists"),
         ({"name": "eth0"}, "The network already exists"),
-        ({"name": "br1", "config": {"x": "y"}}, "Invalid network configuration key: x"),
+        ({"name": "br1", "config": {"x": "y"}}, 'Invalid option for network "br1" option "x"'),
         ({"name": "br1", "config": {"ipv4.address": "10.1.0.0/24"}}, "Not a usable IPv4 address: 10.1.0.0/24"),
     ],
 )
@@ -82,7 +82,7 @@ def test_network_state(cluster: Cluster) -> None:
     assert set(state["counters"]) == {"bytes_received", "bytes_sent", "packets_received", "packets_sent"}
     own = cluster[2].get(f"{NETWORKS}/eth0/state")
     assert own["counters"]["bytes_received"] > 0 and own["hwaddr"]
-    with pytest.raises(ApiError, match="Interface 'nothing' not found") as missing:
+    with pytest.raises(ApiError, match='Network interface "nothing" not found') as missing:
         cluster[2].get(f"{NETWORKS}/nothing/state")
     assert missing.value.code == 404
 
@@ -97,10 +97,12 @@ def test_update_applies_live_and_failed_update_is_rolled_back(server: Daemon) ->
     assert server.get(url)["description"] == "d"
     body = json.dumps({"config": {}}).encode()
     assert server.request("PUT", url, body, {"If-Match": headers["etag"]})[0] == 412
-    with pytest.raises(ApiError, match="Invalid value for an integer: large"):
+    with pytest.raises(ApiError, match='Invalid MTU "large"'):
         server.patch(url, {"config": {"bridge.mtu": "large"}})
-    with pytest.raises(ApiError, match="not a subnet in CIDR notation"):
+    with pytest.raises(ApiError, match="invalid CIDR address"):
         server.patch(url, {"config": {"ipv4.routes": "nowhere"}})
+    with pytest.raises(ApiError, match="bad option"):  # Only the host finds this error.
+        server.patch(url, {"config": {"ipv4.routes": "10.80.0.0/16", "raw.dnsmasq": "nowhere"}})
     assert server.get(url)["config"]["ipv4.routes"] == "10.79.0.0/16"
     within(5, "the old route is restored", lambda: "10.79.0.0/16" in inside(server, "ip", "route"))
     server.put(url, {"config": {"ipv4.address": "10.78.1.1/24"}})
@@ -115,7 +117,7 @@ def test_update_applies_live_and_failed_update_is_rolled_back(server: Daemon) ->
 
 def test_network_rename(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "br4", "config": {**QUIET, "ipv4.address": "10.80.0.1/24"}})
-    with pytest.raises(ApiError, match="Network 'eth0' already exists") as taken:
+    with pytest.raises(ApiError, match='Network "eth0" already exists') as taken:
         server.post(f"{NETWORKS}/br4", {"name": "eth0"})
     assert taken.value.code == 409
     server.post(f"{NETWORKS}/br4", {"name": "br5"})
@@ -237,12 +239,12 @@ def test_network_is_defined_per_member_and_then_created(cluster: Cluster) -> Non
     def define(target: str, **config: str) -> None:
         cluster[1].post(f"{NETWORKS}?target={target}", {"name": "two", "config": config})
 
-    with pytest.raises(ApiError, match="Config key 'ipv4.address' may not be used as node-specific key"):
+    with pytest.raises(ApiError, match='Config key "ipv4.address" may not be used as member-specific key'):
         define("m1", **{"ipv4.address": "auto"})
     inside(cluster[2], "ip", "link", "add", "ext0", "type", "veth", "peer", "name", "ext1")
     define("m1")
     define("m2", **{"bridge.external_interfaces": "ext0"})
-    with pytest.raises(ApiError, match="The network already defined on node m2"):
+    with pytest.raises(ApiError, match='The network is already defined on member "m2"'):
         define("m2")
     with pytest.raises(ApiError, match="Network not defined on nodes: m3"):
         cluster[1].post(NETWORKS, {"name": "two", "config": QUIET})

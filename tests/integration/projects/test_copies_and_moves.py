@@ -47,7 +47,7 @@ def test_copy_to_another_project(cluster: Cluster, projects: None, target: str) 
 @pytest.mark.extension("instance_project_move")
 def test_move_to_another_project(cluster: Cluster, projects: None) -> None:
     create(cluster[1], "b", "taken")
-    with pytest.raises(ApiError, match="'taken' already in use"):
+    with pytest.raises(ApiError, match='"taken" already in use'):
         cluster[1].post("/1.0/instances/c1?project=a", {"name": "taken", "migration": True, "project": "b"})
     lxc(cluster[1], "a", "move c1 --target-project b")
     check_arrived(cluster[1], "b", "c1")
@@ -58,7 +58,7 @@ def test_move_to_another_project(cluster: Cluster, projects: None) -> None:
 def test_move_is_refused_if_the_project_lacks_a_profile(cluster: Cluster, projects: None) -> None:
     lxc(cluster[1], "a", "profile create extra")
     lxc(cluster[1], "a", "profile add c1 extra")
-    with pytest.raises(ApiError, match="profile 'extra' doesn't exist"):
+    with pytest.raises(ApiError, match='profile "extra" doesn\'t exist'):
         cluster[1].post("/1.0/instances/c1?project=a", {"migration": True, "project": "b"})
     assert read_note(cluster[1], "a", "c1") == "new"
 

@@ -45,11 +45,12 @@ def test_create_edit_rename_and_delete(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("method", "path", "body", "status", "message"),
     [
-        ("POST", "", {"name": "a_b"}, 400, "Invalid project name"),
+        ("POST", "", {"name": "a_b"}, 400, "may not contain underscores"),
+        ("POST", "", {"name": "a$b"}, 400, "Invalid project name"),
         ("POST", "", {"name": "default"}, 409, "already exists"),
         ("POST", "", {"name": "a", "config": {"garbage": "1"}}, 400, 'configuration key "garbage"'),
         ("POST", "", {"name": "a", "config": {"features.networks": "true"}}, 400, "not supported"),
-        ("PATCH", "/default", {"config": {"features.images": "false"}}, 400, "cannot be disabled"),
+        ("PATCH", "/default", {"config": {"features.images": "false"}}, 400, "can't change the features"),
         ("POST", "/default", {"name": "a"}, 403, "cannot be renamed"),
         ("DELETE", "/default", None, 403, "cannot be deleted"),
         ("DELETE", "/missing", None, 404, "not found"),
@@ -69,8 +70,17 @@ def test_project_with_contents_cannot_be_deleted_renamed_or_change_features(clus
         for method, body in (("DELETE", None), ("POST", {"name": "x"}), ("PATCH", {"config": INHERITS_ALL})):
             with pytest.raises(ApiError, match="not empty. First delete or move instances/c1"):
                 cluster[2].call(method, "/1.0/projects/full", body)
-        with pytest.raises(ApiError, match='in project "full", it can have at most 58 characters'):
-            create(cluster[1], "full", "c" * 59)
+
+
+def test_dotted_project_and_longest_name_get_their_own_dns_name(cluster: Cluster, cluster_fingerprint: str) -> None:
+    leases = "/1.0/networks/lxdbr0/leases?project=example.org"
+    with temporary_project(cluster[1], "example.org"):
+        for name in ("web", "c" * 63):
+            create(cluster[1], "example.org", name, cluster_fingerprint, "m1", start=True)
+        within(15, "both containers have a lease", lambda: len(cluster[1].get(leases)) == 2)
+        long, short = sorted(lease["hostname"] for lease in cluster[1].get(leases))
+        assert short == "web"
+        assert long.startswith("c" * 30)
 
 
 @pytest.mark.extension("instance_all_projects")

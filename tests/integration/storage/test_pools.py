@@ -21,18 +21,18 @@ POOLS = "/1.0/storage-pools"
         ({}, 400, "No name provided"),
         ({"name": "a/b", "driver": "dir"}, 400, "Storage pool names may not contain slashes"),
         ({"name": "p"}, 400, "No driver provided"),
-        ({"name": "p", "driver": "ext4"}, 500, "Invalid value: ext4 (not one of [btrfs ceph dir lvm zfs])"),
+        ({"name": "p", "driver": "ext4"}, 400, "Unknown driver"),
         (
             {"name": "p", "driver": "ceph", "config": {"source": "a", "ceph.osd.pool_name": "b"}},
             500,
             'The "source" and "ceph.osd.pool_name" property must not differ for CEPH OSD storage pools',
         ),
         ({"name": "default", "driver": "dir"}, 409, "The storage pool already exists"),
-        ({"name": "p", "driver": "dir", "config": {"x": "y"}}, 500, "Invalid storage pool configuration key: x"),
+        ({"name": "p", "driver": "dir", "config": {"x": "y"}}, 400, 'Invalid option "x"'),
         (
             {"name": "p", "driver": "dir", "config": {"size": "1GB"}},
-            500,
-            "the key size cannot be used with DIR storage pools",
+            400,
+            'Invalid option "size"',
         ),
         ({"name": "p", "driver": "dir", "config": {"source": "x"}}, 500, 'invalid "source" property'),
     ],
@@ -53,7 +53,7 @@ def test_dir_pool_uses_given_source(server: Daemon, directory: Path) -> None:
     assert (source / "custom/default_v1").is_dir()
     resources = server.get(f"{POOLS}/p1/resources")
     assert resources["space"]["total"] > resources["space"]["used"] > 0
-    with pytest.raises(ApiError, match='storage pool "p1" has volumes attached to it'):
+    with pytest.raises(ApiError, match="The storage pool is currently in use. It has volumes attached to it"):
         server.delete(f"{POOLS}/p1")
     server.delete(f"{POOLS}/p1/volumes/custom/v1")
     server.delete(f"{POOLS}/p1")
@@ -130,7 +130,7 @@ def test_pool_used_by_profile_cannot_be_deleted(server: Daemon) -> None:
     server.post(POOLS, {"name": "p3", "driver": "dir"})
     disk = {"type": "disk", "path": "/mnt", "source": "v", "pool": "p3"}
     server.post("/1.0/profiles", {"name": "uses-p3", "devices": {"data": disk}})
-    with pytest.raises(ApiError, match='Storage pool "p3" has profiles using it:\nuses-p3'):
+    with pytest.raises(ApiError, match="currently in use. It has profiles using it: uses-p3"):
         server.delete(f"{POOLS}/p3")
     assert server.get(f"{POOLS}/p3")["used_by"] == ["/1.0/profiles/uses-p3"]
     server.delete("/1.0/profiles/uses-p3")
@@ -197,14 +197,14 @@ def test_pool_is_defined_per_member_and_then_created(cluster: Cluster, directory
     def define(target: str, **config: str) -> None:
         cluster[1].post(f"{POOLS}?target={target}", {"name": "two", "driver": "dir", "config": config})
 
-    with pytest.raises(ApiError, match="Config key 'rsync.bwlimit' may not be used as node-specific key"):
+    with pytest.raises(ApiError, match='Config key "rsync.bwlimit" may not be used as member-specific key'):
         define("m1", **{"rsync.bwlimit": "1"})
-    with pytest.raises(ApiError, match="No cluster member called 'm9'") as missing:
+    with pytest.raises(ApiError, match='Cluster member not found. Check the name "m9"') as missing:
         define("m9")
     assert missing.value.code == 404
     define("m1")
     define("m2", source=str(directory / "two-on-m2"))
-    with pytest.raises(ApiError, match="The storage pool already defined on node m2"):
+    with pytest.raises(ApiError, match='The storage pool already defined on member "m2"'):
         define("m2")
     info = cluster[3].get(f"{POOLS}/two")
     assert (info["status"], info["locations"]) == ("Pending", ["m1", "m2"])

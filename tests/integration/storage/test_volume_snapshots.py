@@ -270,7 +270,7 @@ def test_formerly_hard_linked_files_stay_separate(pool: Pool) -> None:
 def test_volume_used_through_profile_cannot_be_renamed_or_moved(pool: Pool, user: str) -> None:
     pool.api.lxc("start", user)
     for wanted in ({"name": "w"}, {"name": "v", "pool": "fast"}):
-        with pytest.raises(ApiError, match="still in use by running containers"):
+        with pytest.raises(ApiError, match="still in use by running instances"):
             pool.api.post(f"{pool.url}/v", wanted)
 
 

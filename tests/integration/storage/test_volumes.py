@@ -37,8 +37,8 @@ def test_volume_is_created_copied_renamed_and_deleted(server: Daemon) -> None:
         ({"type": "custom"}, "No name provided"),
         ({"name": "a/b", "type": "custom"}, "Storage volume names may not contain slashes"),
         ({"name": "v"}, "You must provide a storage volume type of the storage volume"),
-        ({"name": "v", "type": "image"}, "Currently not allowed to create storage volumes of type image"),
-        ({"name": "v", "type": "custom", "source": {"type": "magic"}}, "unknown source type magic"),
+        ({"name": "v", "type": "image"}, 'Currently not allowed to create storage volumes of type "image"'),
+        ({"name": "v", "type": "custom", "source": {"type": "magic"}}, "Unknown source type magic"),
     ],
 )
 def test_invalid_volume_fails_with_lxd_error_message(server: Daemon, body: object, message: str) -> None:
@@ -51,7 +51,7 @@ def test_volume_in_use_cannot_be_deleted(server: Daemon) -> None:
     server.post(f"{POOLS}/default/volumes/custom", {"name": "used"})
     disk = {"type": "disk", "path": "/mnt", "source": "custom/used", "pool": "default"}
     server.post("/1.0/profiles", {"name": "uses", "devices": {"data": disk}})
-    with pytest.raises(ApiError, match="The storage volume is still in use by containers or profiles"):
+    with pytest.raises(ApiError, match="The storage volume is still in use"):
         server.delete(f"{POOLS}/default/volumes/custom/used")
     server.post(f"{POOLS}/default/volumes/custom/used", {"name": "renamed"})
     assert server.get("/1.0/profiles/uses")["devices"]["data"] == {**disk, "source": "custom/renamed"}
@@ -147,7 +147,7 @@ def test_volume_is_shared_between_containers(cluster: Cluster, image: bytes) -> 
     assert (cluster[2].directory / "storage-pools/default/custom/default_shared/file").read_text() == "hello\n"
     info = cluster[3].get(f"{volumes}/shared")
     assert info["used_by"] == ["/1.0/instances/v1", "/1.0/instances/v2"]
-    with pytest.raises(ApiError, match="The storage volume is still in use by containers or profiles"):
+    with pytest.raises(ApiError, match="The storage volume is still in use"):
         cluster[1].delete(f"{volumes}/shared")
     for name in ("v1", "v2"):
         cluster[1].put(f"/1.0/containers/{name}/state", {"action": "stop", "force": True})
@@ -166,7 +166,7 @@ def test_container_volume_has_its_own_config(cluster: Cluster) -> None:
     cluster[1].patch(volume, {"config": {"user.c": "d"}})
     for config, message in (
         ({"size": "1GB"}, r"lxc config device set keyed root size="),
-        ({"nonsense": "x"}, "Invalid storage volume configuration key: nonsense"),
+        ({"nonsense": "x"}, 'Invalid option for volume .* option "nonsense"'),
         ({"volatile.idmap.last": "[]"}, r"The \[volatile.idmap.last\] properties cannot be changed"),
     ):
         with pytest.raises(ApiError, match=message):

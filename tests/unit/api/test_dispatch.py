@@ -311,7 +311,7 @@ async def test_unknown_project_is_rejected_for_http_and_websockets(tmp_path: Pat
             await (await site.connect()).upgrade("/1.0/events?project=other"),
         ):
             assert response.status == 404
-            assert "Project 'other' not found" in response.json["error"]
+            assert "Project not found" in response.json["error"]
 
 
 async def test_background_task_does_not_keep_its_request_alive(tmp_path: Path) -> None:

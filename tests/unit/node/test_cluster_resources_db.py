@@ -100,9 +100,9 @@ def test_late_failure_of_offline_member_affects_only_that_member(world: PoolData
 def test_two_step_creation_requires_every_member(world: PoolDatabase) -> None:
     world.define(1, source="/a")
     world.define(2)
-    with pytest.raises(Invalid, match="The storage pool already defined on node m2"):
+    with pytest.raises(Invalid, match='The storage pool already defined on member "m2"'):
         world.define(2)
-    with pytest.raises(NodeError, match="Config key 'user.x' may not be used as node-specific key"):
+    with pytest.raises(NodeError, match='Config key "user.x" may not be used as member-specific key'):
         world.define(3, **{"user.x": "y"})
     with pytest.raises(NodeError, match="Pool not defined on nodes: m3"):
         world.begin()

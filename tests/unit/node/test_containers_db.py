@@ -61,7 +61,7 @@ def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: Contai
     assert expand(world.view, "c1").container.devices == plugged
     with pytest.raises(NodeError, match="Unknown configuration key: cluster.future"):
         world.update("c1", config={"cluster.future": "migrate"})
-    with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.other"):
+    with pytest.raises(NodeError, match='Invalid device option "io.other"'):
         world.update("c1", devices={"root": plugged["root"] | {"io.other": "none"}})
     world.transact(lambda draft: instance_db.check_with_profiles(draft, "c1", HOST))
     world.transact(lambda draft: profile_db.create(draft, Profile(name="new", config={"boot.debug_edk2": "true"})))
@@ -91,7 +91,7 @@ def test_valid_hostname_is_accepted_as_name(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["", "1a", "-a", "a-", "a.b", "a_b", "ä", "c" * 64, "a\n"])
 def test_invalid_hostname_is_rejected_as_name(name: str) -> None:
-    with pytest.raises(NodeError, match=r"^Container name isn't a valid hostname\.$"):
+    with pytest.raises(NodeError, match=r"^Invalid instance name: Name "):
         validation.check_name(name)
 
 
@@ -275,7 +275,7 @@ def test_profile_references_match_full_scan(steps: list[tuple[str, str, list[str
 def test_abandoned_move_can_be_superseded_by_takeover(world: ContainerDatabase) -> None:
     world.create("c1")
     world.transact(lambda draft: move_db.begin(draft, "c1", "c1", "first"))
-    with pytest.raises(NodeError, match="busy running a move operation"):
+    with pytest.raises(NodeError, match='busy running a "move" operation'):
         world.transact(lambda draft: move_db.begin(draft, "c1", "c1", "second"))
     world.transact(lambda draft: move_db.begin(draft, "c1", "c1", "second", is_abandoned=True))
     with pytest.raises(NodeError, match="was aborted"):
@@ -320,3 +320,13 @@ def test_update_rollback_does_not_undo_takeover(world: ContainerDatabase) -> Non
     world.transact(lambda draft: move_db.complete(draft, "c1", "c1", "take", instance_db.Host(2, 1, HOST.range)))
     world.transact(lambda draft: instance_db.roll_back_update(draft, old, new, HOST))
     assert expand(world.view, "c1").container.member == 2
+
+
+def test_second_creation_is_told_that_the_first_is_running() -> None:
+    database = ContainerDatabase()
+    database.transact(lambda tx: instance_db.reserve(tx, "first", instance_db.ContainerSpec("web"), HOST, "op"))
+    with pytest.raises(NodeError, match='Instance is busy running a "create" operation$'):
+        database.create("second", "web")
+    database.transact(lambda tx: instance_db.mark_created(tx, "first"))
+    with pytest.raises(NodeError, match='This "instances" entry already exists$'):
+        database.create("second", "web")

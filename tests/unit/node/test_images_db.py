@@ -32,7 +32,7 @@ def world() -> ImageDatabase:
 def test_image_is_found_by_fingerprint_prefix(world: ImageDatabase) -> None:
     assert image_db.find(world.view, "default", "aaa")[0] == ONE
     assert image_db.find(world.view, "default", TWO)[0] == TWO
-    with pytest.raises(NodeError, match="Partial fingerprint matches more than one image"):
+    with pytest.raises(NodeError, match="More than one image matches"):
         image_db.find(world.view, "default", "a")
     for nobody in ("ff", "", "AA", "x" * 64, "a" * 65):
         with pytest.raises(NotFound):
@@ -75,13 +75,13 @@ def test_copy_of_missing_image_cannot_be_recorded(world: ImageDatabase) -> None:
 
 def test_alias_retargeting_and_name_conflicts(world: ImageDatabase) -> None:
     world.transact(lambda draft: image_db.create_alias(draft, "default", "a/b", ONE, "d"))
-    with pytest.raises(AlreadyExists, match="Alias 'a/b' already exists"):
+    with pytest.raises(AlreadyExists, match='Alias "a/b" already exists'):
         world.transact(lambda draft: image_db.create_alias(draft, "default", "a/b", TWO, ""))
     world.transact(lambda draft: image_db.replace_alias(draft, "default", "a/b", TWO, "e"))
     assert image_db.aliases(world.view, "default", ONE) == []
     assert [(alias.name, alias.description) for alias in image_db.aliases(world.view, "default", TWO)] == [("a/b", "e")]
     world.transact(lambda draft: image_db.create_alias(draft, "default", "c", ONE, ""))
-    with pytest.raises(AlreadyExists, match="Alias 'c' already in use"):
+    with pytest.raises(AlreadyExists, match='Alias "c" already exists'):
         world.transact(lambda draft: image_db.rename_alias(draft, "default", "a/b", "c"))
     with pytest.raises(Invalid, match="The target field is required"):
         world.transact(lambda draft: image_db.replace_alias(draft, "default", "c", "", ""))

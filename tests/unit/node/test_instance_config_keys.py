@@ -65,11 +65,11 @@ def test_size_scales_with_suffix(number: int, suffix: str) -> None:
     [
         ("limits.nothing", "1", "Unknown configuration key: limits.nothing"),
         ("limits.kernel.", "1", "Unknown configuration key: limits.kernel."),
-        ("boot.autostart", "maybe", "Invalid value for a boolean: maybe"),
-        ("boot.autostart.delay", "1.5", "Invalid value for an integer: 1.5"),
-        ("limits.cpu.priority", "11", "Invalid value for a limit '11'. Must be between 0 and 10."),
-        ("limits.memory.enforce", "firm", "Invalid value: firm (not one of [soft hard])"),
-        ("security.idmap.size", "auto", "Invalid value for uint32: auto: invalid syntax"),
+        ("boot.autostart", "maybe", 'Invalid value for a boolean "maybe"'),
+        ("boot.autostart.delay", "1.5", 'Invalid value for an integer "1.5"'),
+        ("limits.cpu.priority", "11", 'Invalid value for a limit "11". Must be between 0 and 10'),
+        ("limits.memory.enforce", "firm", 'Invalid value "firm" (not one of [soft hard])'),
+        ("security.idmap.size", "auto", 'Invalid value for uint32 "auto": strconv.ParseUint: parsing "auto"'),
         ("limits.memory", "1G", "Invalid value: 1G"),
         ("limits.cpu.allowance", "half", "Invalid allowance: half"),
         ("raw.lxc", "lxc.log.file = /x", "Setting lxc.logfile is not allowed"),
@@ -89,9 +89,9 @@ def test_empty_value_is_valid_for_every_key() -> None:
 
 
 def test_profiles_reject_volatile_and_image_keys() -> None:
-    with pytest.raises(InvalidKey, match=r"^Volatile keys can only be set on containers\.$"):
+    with pytest.raises(InvalidKey, match=r"^Volatile keys can only be set on instances$"):
         validate_config({"volatile.base_image": "x"}, profile=True)
-    with pytest.raises(InvalidKey, match=r"^Image keys can only be set on containers\.$"):
+    with pytest.raises(InvalidKey, match=r"^Image keys can only be set on instances$"):
         validate_config({"image.os": "x"}, profile=True)
     validate_config({"volatile.eth0.hwaddr": "00:16:3e:00:00:01", "image.os": "busybox"})
 
@@ -111,16 +111,16 @@ def test_cpu_allowance_is_percentage_or_quota() -> None:
 @pytest.mark.parametrize(
     ("device", "message"),
     [
-        ({}, "Missing device type for device 'd'"),
-        ({"type": "toaster"}, "Invalid device type for device 'd'"),
-        ({"type": "none", "path": "/x"}, "Invalid device configuration key for none: path"),
-        ({"type": "nic"}, "Missing nic type"),
-        ({"type": "nic", "nictype": "bond"}, "Bad nic type: bond"),
-        ({"type": "nic", "nictype": "bridged"}, "Missing parent for bridged type nic"),
-        ({"type": "disk"}, 'Disk entry is missing the required "path" property.'),
-        ({"type": "disk", "path": "/x"}, 'Disk entry is missing the required "source" property.'),
-        ({"type": "disk", "path": "/", "source": "/x"}, 'Root disk entry may not have a "source" property set.'),
-        ({"type": "disk", "path": "/x", "source": "/y", "size": "1GB"}, "Only the root disk may have a size quota."),
+        ({}, 'Failed loading device "d": Missing device type in config'),
+        ({"type": "toaster"}, 'Failed loading device "d": Unsupported device type'),
+        ({"type": "none", "path": "/x"}, 'Invalid device option "path"'),
+        ({"type": "nic"}, 'Failed loading device "d": Unsupported device type'),
+        ({"type": "nic", "nictype": "bond"}, 'Failed loading device "d": Unsupported device type'),
+        ({"type": "nic", "nictype": "bridged"}, 'Invalid value for device option "parent": Required value'),
+        ({"type": "disk"}, 'Disk entry is missing the required "source" or "path" property'),
+        ({"type": "disk", "path": "/x"}, 'Disk entry is missing the required "source" or "path" property'),
+        ({"type": "disk", "path": "/", "source": "/x"}, 'Root disk entry may not have a "source" property set'),
+        ({"type": "disk", "path": "/x", "source": "/y", "size": "1GB"}, "Only the root disk may have a size quota"),
         ({"type": "unix-hotplug"}, "Unix hotplug devices require a vendorid or a productid"),
         (
             {"type": "proxy", "listen": "tcp:127.0.0.1:1"},
@@ -131,13 +131,13 @@ def test_cpu_allowance_is_percentage_or_quota() -> None:
 def test_invalid_device_gives_lxd_error(device: dict[str, str], message: str) -> None:
     with pytest.raises(ValueError) as caught:
         validate_devices({"d": device})
-    assert str(caught.value).startswith(message)
+    assert str(caught.value).startswith(f'Device validation failed for "d": {message}')
 
 
 def test_expanded_devices_require_root_disk() -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     validate_devices({"root": root}, expanded=True)
-    with pytest.raises(ValueError, match=r"^No root device could be found\."):
+    with pytest.raises(ValueError, match=r"^No root device could be found"):
         validate_devices({}, expanded=True)
 
 
@@ -160,5 +160,5 @@ def test_device_names_follow_lxd_rules(name: str, message: str) -> None:
 
 
 def test_invalid_value_names_its_key() -> None:
-    with pytest.raises(ValueError, match=r'^Invalid value: lots \(key "limits.memory"\)$'):
+    with pytest.raises(ValueError, match=r'^Invalid value: lots \[hint: Check the key "limits.memory"\]$'):
         validate_config({"limits.cpu": "1", "limits.memory": "lots"})

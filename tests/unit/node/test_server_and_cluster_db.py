@@ -84,13 +84,20 @@ def test_member_specific_keys_apply_to_one_member(world: FakeDatabase) -> None:
         ),
         (
             {"images.compression_algorithm": "nosuchtool"},
-            "cannot set 'images.compression_algorithm' to 'nosuchtool': "
-            'exec: "nosuchtool": executable file not found in $PATH',
+            "cannot set 'images.compression_algorithm' to 'nosuchtool': Invalid compression algorithm \"nosuchtool\"",
         ),
         *(
             ({key: value}, f"cannot set '{key}' to '{value}': Invalid compression algorithm \"{value}\"")
             for key in ("images.compression_algorithm", "backups.compression_algorithm")
-            for value in ("cat", "gzip -9; touch /tmp/evil")
+            for value in (
+                "cat",
+                "gzip -9; touch /tmp/evil",
+                "xz -1 2",
+                "xz -T",
+                "xz -T 2 file",
+                "xz -T $x",
+                "zstd -o x",
+            )
         ),
     ],
 )
@@ -181,7 +188,7 @@ def test_base64_certificate_may_contain_newlines() -> None:
 
 
 def test_invalid_certificate_is_rejected() -> None:
-    with pytest.raises(Invalid, match="^invalid certificate material"):
+    with pytest.raises(Invalid, match="^Invalid certificate material"):
         certificate_db.decode("AAAA")
     with pytest.raises(Invalid, match="^illegal base64"):
         certificate_db.decode("-----BEGIN")
@@ -206,7 +213,7 @@ def test_profile_create_update_rename_delete(world: FakeDatabase) -> None:
 
 @pytest.mark.parametrize(
     ("name", "message"),
-    [("", "No name provided"), ("a/b", "Profile names may not contain slashes"), ("..", "Invalid profile name '..'")],
+    [("", "No name provided"), ("a/b", "Profile names may not contain slashes"), ("..", 'Invalid profile name ".."')],
 )
 def test_invalid_profile_name_is_rejected(world: FakeDatabase, name: str, message: str) -> None:
     with pytest.raises(Invalid) as caught:
@@ -226,13 +233,12 @@ def test_used_and_default_profiles_cannot_be_deleted(world: FakeDatabase) -> Non
         world.transact(lambda draft: profile_db.rename(draft, "default", "default", "x"))
 
 
-def test_invalid_profile_config_is_400_on_create_and_500_on_update(world: FakeDatabase) -> None:
+def test_invalid_profile_config_is_400_on_create_and_on_update(world: FakeDatabase) -> None:
     with pytest.raises(Invalid, match="Unknown configuration key: nope"):
         world.transact(lambda draft: profile_db.create(draft, Profile(name="web", config={"nope": "1"})))
     world.transact(lambda draft: profile_db.create(draft, Profile(name="web")))
-    with pytest.raises(NodeError, match="Unknown configuration key: nope") as caught:
+    with pytest.raises(Invalid, match="Unknown configuration key: nope"):
         world.transact(lambda draft: profile_db.replace(draft, "default", "web", "", {"nope": "1"}, {}))
-    assert not isinstance(caught.value, Invalid)
 
 
 # Members
@@ -252,7 +258,7 @@ def clustered(world: FakeDatabase) -> FakeDatabase:
 def test_bootstrap_names_member_and_happens_once(clustered: FakeDatabase) -> None:
     assert member_db.is_clustered(clustered.view)
     assert member_db.get_by_name(clustered.view, "a").address == "192.0.2.1:8443"
-    with pytest.raises(NodeError, match="^the node is already part of a cluster$"):
+    with pytest.raises(NodeError, match="^The member is already part of a cluster$"):
         clustered.transact(lambda draft: member_db.bootstrap(draft, 1, "c", "192.0.2.1:8443", "PEM"))
 
 

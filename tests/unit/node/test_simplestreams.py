@@ -92,7 +92,7 @@ def test_missing_or_ambiguous_image_gives_lxd_error() -> None:
     with pytest.raises(NodeError, match="^Provided partial image fingerprint matches more than one image$"):
         result.find("1")
     for name in ("2", ""):
-        with pytest.raises(NodeError, match="^The requested image couldn't be found.$"):
+        with pytest.raises(NodeError, match="^The requested image couldn't be found$"):
             result.find(name)
 
 

@@ -9,15 +9,15 @@ from lxdnode.drivers.storage import keys
 @pytest.mark.parametrize(
     ("driver", "config", "message"),
     [
-        ("dir", {"sorce": "x"}, "Invalid storage pool configuration key: sorce"),
-        ("dir", {"size": "1GB"}, "the key size cannot be used with DIR storage pools"),
-        ("dir", {"btrfs.mount_options": "ro"}, "the key btrfs.mount_options cannot be used with DIR storage pools"),
-        ("ceph", {"size": "1GB"}, "the key size cannot be used with CEPH storage pools"),
-        ("btrfs", {"lvm.vg_name": "x"}, "the key lvm.vg_name cannot be used with BTRFS storage pools"),
+        ("dir", {"sorce": "x"}, 'Invalid option "sorce"'),
+        ("dir", {"size": "1GB"}, 'Invalid option "size"'),
+        ("dir", {"btrfs.mount_options": "ro"}, 'Invalid option "btrfs.mount_options"'),
+        ("ceph", {"size": "1GB"}, 'Invalid option "size"'),
+        ("btrfs", {"lvm.vg_name": "x"}, 'Invalid option "lvm.vg_name"'),
         (
             "lvm",
             {"volume.zfs.use_refquota": "true"},
-            "the key volume.zfs.use_refquota cannot be used with LVM storage pools",
+            'Invalid option "volume.zfs.use_refquota"',
         ),
         ("lvm", {"size": "1G"}, "Invalid value: 1G"),
         ("lvm", {"lvm.use_thinpool": "no", "lvm.thinpool_name": "x"}, 'the key "lvm.use_thinpool" cannot be set'),
@@ -31,9 +31,9 @@ def test_pool_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, 
 @pytest.mark.parametrize(
     ("driver", "config", "message"),
     [
-        ("btrfs", {"block.filesystem": "xfs"}, "the key block.filesystem cannot be used with btrfs storage volumes"),
-        ("lvm", {"zfs.use_refquota": "on"}, "the key volume.zfs.use_refquota cannot be used with non zfs"),
-        ("dir", {"x": "y"}, "Invalid storage volume configuration key: x"),
+        ("btrfs", {"block.filesystem": "xfs"}, "The key block.filesystem cannot be used with btrfs storage volumes"),
+        ("lvm", {"zfs.use_refquota": "on"}, "The key zfs.use_refquota cannot be used with lvm"),
+        ("dir", {"x": "y"}, 'Invalid option for volume .* option "x"'),
         ("dir", {"volatile.idmap.last": "0"}, "Invalid id map: "),
     ],
 )  # fmt: skip

@@ -41,6 +41,11 @@ export function query(url: string, parameters: Record<string, string | number | 
   return text ? `${url}${url.includes("?") ? "&" : "?"}${text}` : url;
 }
 
+/** Return the message of an error response or a failed operation, followed by its remedy. */
+export function errorText(failure: { error?: string; err?: string; remedy?: string }): string {
+  return [failure.error, failure.err, failure.remedy].filter(Boolean).join(". ");
+}
+
 interface Options {
   body?: unknown;
   etag?: string;
@@ -65,7 +70,7 @@ export async function send(method: string, url: string, { body, etag, signal }: 
   }
   if (response.ok) return response;
   const envelope = await response.json().catch(() => ({}));
-  throw new ApiError(envelope.error || `HTTP status ${response.status}`, response.status);
+  throw new ApiError(errorText(envelope) || `HTTP status ${response.status}`, response.status);
 }
 
 export interface Fetched<T> {
@@ -89,7 +94,7 @@ export async function call<T = Operation>(method: string, url: string, body?: un
   if (envelope.type !== "async") return envelope.metadata;
   const project = new URL(url, location.origin).searchParams.get("project") ?? undefined;
   const { data } = await get<Operation>(query(path`/1.0/operations/${envelope.metadata.id}/wait`, { project }));
-  if (data.status_code !== 200) throw new ApiError(data.err || data.status, data.status_code);
+  if (data.status_code !== 200) throw new ApiError(errorText(data) || data.status, data.status_code);
   return data as T;
 }
 

@@ -123,6 +123,7 @@ export interface Operation {
   created_at: string;
   may_cancel: boolean;
   err: string;
+  remedy?: string;
   location: string;
   resources: Record<string, string[]> | null;
   metadata: Record<string, unknown> | null;

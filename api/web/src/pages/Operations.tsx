@@ -1,4 +1,4 @@
-import { call, path } from "../api/client";
+import { call, errorText, path } from "../api/client";
 import { useApi, useOperations } from "../api/live";
 import type { Operation } from "../api/types";
 import { Table } from "../components/Table";
@@ -64,7 +64,8 @@ export function Operations() {
                 { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
                 {
                   title: "Progress",
-                  render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : row.err),
+                  render: (row) =>
+                    isRunning(row) && row.class === "task" ? <Progress operation={row} /> : errorText(row),
                 },
                 ...(isClustered
                   ? [{ title: "Member", text: (row: Operation) => row.location.replace(/^none$/, ""), minor: true }]
