@@ -111,9 +111,8 @@ def _read(root: Root, path: str, is_limited: bool) -> tuple[Status, list[str] | 
     if status.type == "symlink":
         return status, _link_target(root, path)
     descriptor, status = root.open(path)
-    if (
-        is_limited and file_system_type(descriptor) == RAMFS
-    ):  # Reading a hole would allocate the daemon's memory for good.
+    # Reading a hole in a ramfs allocates memory permanently, and the daemon would be charged.
+    if is_limited and file_system_type(descriptor) == RAMFS:
         os.close(descriptor)
         raise PermissionError(errno.EPERM, "A ramfs can only be read within limits.memory. Use lxc exec or SFTP")
     if status.size > _CHUNK:
