@@ -24,6 +24,7 @@ from lxdnode.api.route import ANY, METHODS, ApiBlueprint, Route
 from lxdnode.api.routes.monitoring import METRICS_ADDRESS_PATHS, PROBE_PATHS
 from lxdnode.api.server.adapter import HTTPConnection, MatchOnlyRule, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
+from lxdnode.drivers import cpu_work
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.services import Services
 from lxdnode.node.settings.settings import Settings
@@ -179,6 +180,8 @@ async def _admit(app: App, incoming: BaseRequestWebsocket) -> Response | None:
     scope = cast(dict[str, Any], incoming.scope)
     request = ApiRequest(app.services, scope, incoming.view_args or {}, app.limiter, app.shutting_down)
     scope[SCOPE_KEY] = request
+    path = scope["raw_path"].decode("latin1")  # Percent-encoded, and without the secrets in a query.
+    cpu_work.origin.set(cpu_work.Origin(request.caller.author, f"{request.method} {path}"))
     if incoming.endpoint is None:
         return None  # Quart raises the routing error next.
     route = app.routes[incoming.endpoint]

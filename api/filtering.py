@@ -126,9 +126,11 @@ def _find(data: Any, path: str) -> Any:
     """Return the value at a dotted path, or None. Keys may contain dots, so the longest matching key is used."""
     while path:
         names = data if isinstance(data, Mapping) else ()
-        name = max((item for item in names if f"{path}.".startswith(f"{item}.")), key=len, default=None)
-        if name is None:
-            return None
+        name = path
+        while name not in names:
+            name, dot, _rest = name.rpartition(".")
+            if not dot:
+                return None
         data, path = data[name], path[len(name) + 1 :]
     return data
 
@@ -147,7 +149,7 @@ def _comparison(value: str, budget: _Budget) -> Callable[[str], bool]:
     except (re2.error, UnicodeError):
         pattern = None
     if pattern is None:
-        return lambda text: text.lower() == literal
+        return lambda text: len(text) <= len(literal) and text.lower() == literal
     search = pattern.search if "^" in value or "$" in value else pattern.fullmatch
     instructions = pattern.programsize
 
@@ -161,7 +163,7 @@ def _comparison(value: str, budget: _Budget) -> Callable[[str], bool]:
 
 
 def _matches(actual: Any, equals: Callable[[str], bool]) -> bool:
-    """Compare a field with a filter value. A list matches if any of its items does."""
+    """Compare a field with a filter value. A list matches if any of its items does, and a map never."""
     if isinstance(actual, list):
         return any(_matches(item, equals) for item in actual)
-    return actual is not None and equals(str(actual))
+    return actual is not None and not isinstance(actual, Mapping) and equals(str(actual))

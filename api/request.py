@@ -17,6 +17,7 @@ import trio
 
 from lxdnode.api.auth import RequestLimiter, Slot, identify
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
@@ -25,11 +26,13 @@ from lxdnode.node.members.db import destination_filter, resolve_target
 from lxdnode.node.projects.records import effective_project, get_project, with_project
 from lxdnode.node.services import Services
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import run_until
+from lxdnode.node.trio_util import run_until, take_turn
 
 JSON_LIMIT = 4 * 2**20
 """Maximum size in bytes of a JSON body. Transactions are limited to 512 KiB, so more would be useless."""
-THREAD_THRESHOLD = 256 * 2**10
+MAX_JSON_VALUES = 100_000
+"""Maximum number of values in a JSON body. It exceeds what fits into a record, so a client can send any record back."""
+THREAD_THRESHOLD = 64 * 2**10
 """JSON bodies of at least this many bytes are decoded in a thread, to avoid blocking the event loop."""
 UNTRUSTED_JSON_LIMIT = 32 * 2**10
 """Maximum JSON body size for untrusted clients. Enough for a certificate, or a join request with a hundred pools."""
@@ -47,9 +50,6 @@ _INCUS_HEADERS = {
     f"x-incus-{name}": f"x-lxd-{name}"
     for name in "authenticated filename fingerprint gid mode name pool properties public secret type uid write".split()
 }
-
-_decoding = trio.CapacityLimiter(1)
-"""Decodes large bodies one at a time, because the parser holds the GIL and would starve the event loop."""
 
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 T = TypeVar("T")
@@ -155,10 +155,22 @@ async def decode(body: bytes, kind: type[T]) -> T:
 
     Raises:
         Invalid: The body is malformed or does not match the type.
+        TooLarge: The body has more than `MAX_JSON_VALUES` values.
     """
     if len(body) < THREAD_THRESHOLD:
         return _decode(body, kind)
-    return await trio.to_thread.run_sync(_decode, body, kind, limiter=_decoding)
+    if await compute(_has_too_many_values, body):
+        raise TooLarge(f"The request body has more than {MAX_JSON_VALUES} JSON values")
+    return await compute(_decode, body, kind)
+
+
+def _has_too_many_values(body: bytes) -> bool:
+    """Count the values in JSON text without building them, which the parser does while it holds the GIL."""
+    text = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    if text.count(b'"') > 4 * MAX_JSON_VALUES:  # A key and its value have four quotes.
+        return True
+    structure = b"".join(text.split(b'"')[::2])
+    return sum(map(structure.count, (b",", b"[", b"{"))) > MAX_JSON_VALUES
 
 
 def form(body: bytes) -> dict[str, str] | None:
@@ -525,7 +537,7 @@ class ApiRequest:
         if self.transaction is None:
             self.check_etag(etag)
 
-    async def transact(self, func: Callable[[Tx], T], *, waits: bool = False) -> T:
+    async def transact(self, func: Callable[[Tx], T], *, waits: bool = False, pure: bool = False) -> T:
         """Commit a transaction on behalf of the caller, checking within it that the caller is still trusted."""
 
         def checked(tx: Tx) -> T:
@@ -533,7 +545,12 @@ class ApiRequest:
             return func(tx)
 
         return await self.node.store.transact(
-            checked, requestor=self.caller.author, request=self.description, transaction=self.transaction, waits=waits
+            checked,
+            requestor=self.caller.author,
+            request=self.description,
+            transaction=self.transaction,
+            waits=waits,
+            pure=pure,
         )
 
     async def view(self) -> View:
@@ -542,6 +559,8 @@ class ApiRequest:
         If the leader does not confirm that in time, the local snapshot is returned and the response is marked as stale.
         """
         self.stale = await self.node.store.barrier()
+        if not self.caller.is_admin:
+            await take_turn()  # A barrier releases all its requests in one pass of the event loop.
         return self.node.store.view()
 
 

@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 import msgspec
 import structlog
@@ -63,21 +63,58 @@ def sync_list(items: Iterable[Any]) -> Response:
     """Return a 200 synchronous response whose metadata is a list that may be long.
 
     A long list is evaluated and encoded in slices while it is sent. Evaluating `items` must therefore not fail: after
-    the first slice, an exception can only break the connection.
+    the first slice, an exception can only break the connection. An item may be a `WithList`.
     """
-    remaining = iter(items)
-    first, following = next_slice(remaining), list(islice(remaining, 1))
-    if not following:
-        return sync(first)
-    start = encoder.encode(_SYNC | {"metadata": first + following}).removesuffix(b"]}")
-    return TrioResponse(_ListBody(start, remaining), 200, content_type=JSON)
+    return _streamed(_array(items))
+
+
+class WithList(NamedTuple):
+    """The JSON of a non-empty object, and one more field whose value is a list that may be long."""
+
+    text: bytes
+    field: str
+    items: Iterable[Any]
+
+
+def sync_with_list(metadata: WithList, etag: str) -> Response:
+    """Return a 200 synchronous response for an object whose list is encoded as in `sync_list`."""
+    response = _streamed(_object(metadata))
+    response.headers["ETag"] = f'"{etag}"'
+    return response
+
+
+def _array(items: Iterable[Any], start: bytes = b"[", end: bytes = b"]") -> Iterator[bytes]:
+    """Yield a JSON array in pieces, each with at most one item."""
+    is_first = True
+    for item in items:
+        before = start if is_first else b","
+        is_first = False
+        if isinstance(item, WithList):
+            yield from _object(item, before)
+        else:
+            yield before + encoder.encode(item)
+    yield start + end if is_first else end
+
+
+def _object(value: WithList, before: bytes = b"") -> Iterator[bytes]:
+    return _array(value.items, b"%b%b,%b:[" % (before, value.text[:-1], encoder.encode(value.field)), b"]}")
+
+
+def _streamed(pieces: Iterator[bytes]) -> Response:
+    """Return a 200 synchronous response, given the JSON of its metadata in pieces."""
+    first = next_slice(pieces)
+    following = list(islice(pieces, 1))
+    start = b"".join([encoder.encode(_SYNC)[:-1], b',"metadata":', *first, *following])
+    return TrioResponse(_ListBody(start, pieces) if following else start + b"}", 200, content_type=JSON)
 
 
 class _ListBody(ResponseBody):
-    """Response body that consists of `start`, the remaining items of a JSON array, and `end`."""
+    """Response body that consists of `start`, the remaining pieces of JSON, and `end`."""
 
-    def __init__(self, start: bytes, items: Iterator[Any]) -> None:
-        self._start, self._items, self.end = start, items, b"]}"
+    def __init__(self, start: bytes, pieces: Iterator[bytes]) -> None:
+        self._start = start
+        self._pieces = pieces
+        self.end = b"}"
 
     async def __aenter__(self) -> Self:
         return self
@@ -95,8 +132,8 @@ class _ListBody(ResponseBody):
         if not self.end:
             raise StopAsyncIteration
         await take_turn()
-        if items := next_slice(self._items):
-            return b"," + encoder.encode(items)[1:-1]
+        if pieces := next_slice(self._pieces):
+            return b"".join(pieces)
         chunk, self.end = self.end, b""
         return chunk
 

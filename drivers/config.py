@@ -8,6 +8,7 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 from lxdnode.drivers.errors import with_remedy
 
@@ -444,7 +445,14 @@ class Table:
         """Return the declaration of a key, or None if the key is unknown."""
         if name in self._exact:
             return self._exact[name]
-        return next((key for key in self._families if key.matches(name)), None)
+        match = self._family_pattern.fullmatch(name)
+        return self._families[match.lastindex - 1] if match and match.lastindex else None
+
+    @cached_property
+    def _family_pattern(self) -> re.Pattern[str]:
+        """One group for each wildcard key. Trying them one by one is too slow for thousands of names."""
+        patterns = (".+".join(map(re.escape, key.name.split("*", 1))) for key in self._families)
+        return re.compile("|".join(f"({pattern})" for pattern in patterns), re.DOTALL)
 
     def known(self, config: Mapping[str, str]) -> dict[str, str]:
         """Return a configuration without its unknown and ignored keys."""

@@ -23,6 +23,7 @@ from lxdnode.api.debug import server as debug
 from lxdnode.api.server import http11
 from lxdnode.api.server.listener import Server, bind_unix, serve_unix
 from lxdnode.api.server.tls_listener import TlsListener
+from lxdnode.drivers import cpu_work
 from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node import garbage_collector, logging, systemd
@@ -104,6 +105,7 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
 
 
 async def _run_watched(daemon: "_Daemon") -> None:
+    cpu_work.shorten_switch_interval()
     with watch_event_loop():
         await daemon.main()
 

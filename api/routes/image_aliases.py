@@ -6,7 +6,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, sync
+from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import Alias, AliasesPost, AliasPost, AliasPut
 from lxdnode.node.errors import not_found
@@ -24,7 +24,7 @@ async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     aliases = [record for _id, record in view.in_project(ALIASES, _project(request))]
-    return sync([_render(record) if request.recursion else _url(request, record.name) for record in aliases])
+    return sync_list(_render(record) if request.recursion else _url(request, record.name) for record in aliases)
 
 
 @blueprint.api_route(

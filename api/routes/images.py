@@ -13,7 +13,7 @@ from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission, limit_upload
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
-from lxdnode.api.responses import empty, etag_of, operation, sync
+from lxdnode.api.responses import empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import AliasName, Image, ImageExportPost, ImagePut, ImagesPost, UpdateSource
 from lxdnode.api.types.images import Source as Asked
@@ -56,10 +56,10 @@ async def list_images(request: ApiRequest) -> Response:
     view = await request.view()
     records = image_db.all_images(view, _project(request), public_only=not request.caller.trusted)
     if not request.recursion and not request.query.get("filter"):
-        return sync([_url(request, fingerprint) for fingerprint, _record in records])
+        return sync_list(_url(request, fingerprint) for fingerprint, _record in records)
     images = (_render(request, view, fingerprint, record) for fingerprint, record in records)
     rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
-    return sync(rendered if request.recursion else [_url(request, image.fingerprint) for image in rendered])
+    return sync_list(rendered if request.recursion else [_url(request, image.fingerprint) for image in rendered])
 
 
 def _token(request: ApiRequest) -> Operation | None:

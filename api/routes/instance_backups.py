@@ -14,7 +14,7 @@ from lxdnode.api.image_transfer import send_file
 from lxdnode.api.instance_json import render_backup
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import operation, sync
+from lxdnode.api.responses import operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
@@ -36,9 +36,9 @@ async def list_backups(request: ApiRequest) -> Response:
     view, name = await request.view(), request.arguments["name"]
     records = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, request.project, name))]
     if request.recursion:
-        return sync([render_backup(name, backup, legacy=request.is_legacy) for backup in records])
+        return sync_list(render_backup(name, backup, legacy=request.is_legacy) for backup in records)
     paths = (f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in records)
-    return sync([with_project(path, request.project) for path in paths])
+    return sync_list(with_project(path, request.project) for path in paths)
 
 
 @blueprint.api_route("POST", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, body=BackupsPost)

@@ -14,10 +14,11 @@ from lxdnode.api.responses import empty, etag_of, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.metadata import MetadataPut
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.metadata import Metadata, decode, encode
-from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.errors import Invalid, NotFound, TooLarge
 from lxdnode.node.instances.files import check_write_persists
 from lxdnode.node.instances.records import Expanded
 
@@ -56,13 +57,14 @@ async def patch_metadata(request: ApiRequest) -> Response:
 
 async def _read(request: ApiRequest, container: Expanded) -> Metadata:
     text = await trio.to_thread.run_sync(metadata.read_from_volume, _volume(request, container))
-    return Metadata() if text is None else await trio.to_thread.run_sync(decode, text)
+    return Metadata() if text is None else await compute(decode, text)
 
 
 async def _write_metadata(request: ApiRequest, container: Expanded, new: Metadata) -> Response:
-    return await _change(
-        request, container, partial(metadata.write_to_volume, _volume(request, container), encode(new))
-    )
+    text = await compute(encode, new)
+    if len(text) > metadata.MAX_FILE_SIZE:
+        raise TooLarge(f"metadata.yaml would have {len(text)} bytes, but at most {metadata.MAX_FILE_SIZE} are allowed")
+    return await _change(request, container, partial(metadata.write_to_volume, _volume(request, container), text))
 
 
 @blueprint.api_route("GET", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION, response=list[str])

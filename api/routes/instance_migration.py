@@ -154,7 +154,7 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
         wanted = migration_manager.with_local_pool(request.node.store.view(), wanted)
     own = request.services.containers
     # Dry run: LXD reports these errors in the response.
-    request.node.store.dry_run(lambda tx: instance_db.reserve(tx, new_id(), wanted, own.lifecycle.host, ""))
+    await request.node.store.dry_run_pure(lambda tx: instance_db.reserve(tx, new_id(), wanted, own.lifecycle.host, ""))
     receive, requestor = own.migrations.receive, request.caller.author
     reserved = trio.Event()
 

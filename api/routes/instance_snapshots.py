@@ -3,6 +3,7 @@
 Any member can read snapshots. Changes to their data are forwarded to the member that has the container.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from urllib.parse import quote
 
@@ -11,7 +12,7 @@ from quart.wrappers import Response
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import INSTANCES, ApiRequest
-from lxdnode.api.responses import etag_of, sync
+from lxdnode.api.responses import etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_container
 from lxdnode.api.routes.instances import find_local_container, start_operation
@@ -39,9 +40,9 @@ async def list_snapshots(request: ApiRequest) -> Response:
     id = instance_db.find(view, request.project, name)
     records = snapshot_db.list_snapshots(view, id)
     if request.recursion:
-        return sync(await _render(request, view, id, [snapshot for _, snapshot in records]))
+        return sync_list(await _render(request, view, id, [snapshot for _, snapshot in records]))
     paths = (f"{request.instances_url}/{quote(name)}/snapshots/{quote(record.name, safe='')}" for _, record in records)
-    return sync([with_project(path, request.project) for path in paths])
+    return sync_list(with_project(path, request.project) for path in paths)
 
 
 @blueprint.api_route("POST", _PATH, permission=Permission.PROJECT, body=SnapshotsPost)
@@ -74,7 +75,7 @@ async def read_snapshot(request: ApiRequest) -> Response:
     return sync(rendered, etag=etag_of([snapshot.expires_at]))
 
 
-async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Record]) -> list[Snapshot]:
+async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Record]) -> Iterator[Snapshot]:
     """Render snapshots of the container `id` with their sizes, which are unknown if its member does not respond."""
     member, sizes = expand(view, id).container.member, {}
     only = snapshots[0].name if len(snapshots) == 1 else ""
@@ -84,7 +85,7 @@ async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Reco
         elif snapshots and member in request.node.members.reachable():
             path = f"/internal/containers/{id}/snapshot-sizes?name={quote(only, safe='')}"
             sizes = (await request.node.peers.query(member, path)).metadata()
-    return [render_snapshot(view, id, one, size=sizes.get(one.name, -1), legacy=request.is_legacy) for one in snapshots]
+    return (render_snapshot(view, id, one, size=sizes.get(one.name, -1), legacy=request.is_legacy) for one in snapshots)
 
 
 @blueprint.api_route("GET", "/internal/containers/<id>/snapshot-sizes", permission=Permission.ADMIN)

@@ -13,7 +13,7 @@ from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
 from lxdnode.api.permissions import Permission, limit_upload, max_backup_size
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, etag_of, operation, sync, sync_list
+from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_container, receive_refresh, send_container
 from lxdnode.api.types.instances import (
@@ -95,7 +95,7 @@ def _includes_containers(kind: str) -> bool:
     return kind != "virtual-machine"
 
 
-async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Iterator[msgspec.Raw]:
+async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Iterator[WithList]:
     """Render containers with their state, snapshots and backups (API extension `container_full`).
 
     Containers on a member that does not respond have status Error and a null state.
@@ -108,17 +108,20 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
 
     def more(id: str) -> dict[str, Any]:
         state = member_states.get(containers[id].member, {}).get(id)
-        return {"state": state} | _snapshots_and_backups(request, view, id, containers[id].name)
+        return {"state": state, "backups": _backups(request, view, id, containers[id].name)}
 
-    return _rendered.render_all(view, ids, _live_state(request, member_states), more)
+    texts = _rendered.render_all(view, ids, _live_state(request, member_states), more)
+    return (_with_snapshots(request, view, id, bytes(text)) for id, text in zip(ids, texts, strict=True))
 
 
-def _snapshots_and_backups(request: ApiRequest, view: View, id: str, name: str) -> dict[str, Any]:
-    legacy = request.is_legacy
-    return {
-        "snapshots": [render_snapshot(view, id, one, legacy=legacy) for _, one in snapshot_db.list_snapshots(view, id)],
-        "backups": [render_backup(name, one, legacy=legacy) for _, one in backup_db.list_backups(view, id)],
-    }
+def _backups(request: ApiRequest, view: View, id: str, name: str) -> list[Any]:
+    return [render_backup(name, one, legacy=request.is_legacy) for _, one in backup_db.list_backups(view, id)]
+
+
+def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> WithList:
+    """Add the snapshots to a container's JSON. Each repeats the profiles, so they are rendered as they are sent."""
+    records = snapshot_db.list_snapshots(view, id)
+    return WithList(text, "snapshots", (render_snapshot(view, id, one, legacy=request.is_legacy) for _, one in records))
 
 
 @blueprint.api_route("POST", "/1.0/instances", permission=Permission.PROJECT, target=True, body=ContainersPost)
@@ -293,8 +296,8 @@ async def show_container(request: ApiRequest) -> Response:
     if instance.container.member in live_state.members:
         state = await states.read(request.services.containers.runner, await find_local_container(request))
     full = msgspec.structs.asdict(rendered) | {"state": state}
-    full |= _snapshots_and_backups(request, view, instance.id, instance.name)
-    return sync(full, etag=_etag(instance))
+    full["backups"] = _backups(request, view, instance.id, instance.name)
+    return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), _etag(instance))
 
 
 @blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.PROJECT, body=ContainerPut)

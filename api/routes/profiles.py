@@ -8,7 +8,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, sync
+from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
 from lxdnode.node.errors import NotFound, error_context
@@ -18,7 +18,6 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
 from lxdnode.node.projects.records import PROFILES_FEATURE, container_url, profile_url
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("profiles", __name__)
 
@@ -31,11 +30,10 @@ Content = Callable[[Record, ProfilePut], Fields]
 async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    records = list(view.in_project(PROFILES, _project(request)))
+    records = view.in_project(PROFILES, _project(request))
     if request.recursion:
-        await take_turn()  # The users of each may be all containers.
-        return sync([_render(request, view, id, record) for id, record in records])
-    return sync([profile_url(record.project, record.name) for _id, record in records])
+        return sync_list(_render(request, view, id, record) for id, record in records)
+    return sync_list(profile_url(record.project, record.name) for _id, record in records)
 
 
 @blueprint.api_route("POST", "/1.0/profiles", permission=Permission.EDIT_PROFILES, body=ProfilesPost, idempotent=True)
@@ -49,7 +47,7 @@ async def create_profile(request: ApiRequest) -> Response:
         config=body.config,
         devices=body.devices,
     )
-    await request.transact(lambda tx: profile_db.create(tx, record))
+    await request.transact(lambda tx: profile_db.create(tx, record), pure=True)
     return created(profile_url(_project(request), body.name))
 
 
@@ -119,12 +117,14 @@ async def _change(request: ApiRequest, content: Content) -> Response:
         cloud_init.renew(tx, affected[: cloud_init.BATCH])
         return id, affected
 
-    id, affected = await request.transact(change)
+    id, affected = await request.transact(change, pure=True)
     # The profile is saved, so the remaining batches must follow even if the client disconnects.
     with trio.CancelScope(shield=True):
         for start in range(cloud_init.BATCH, len(affected), cloud_init.BATCH):
             renew = partial(cloud_init.renew, ids=affected[start : start + cloud_init.BATCH])
-            await request.node.store.transact(renew, requestor=request.caller.author, request=request.description)
+            await request.node.store.transact(
+                renew, requestor=request.caller.author, request=request.description, pure=True
+            )
     await request.services.containers.profile_changes.apply_everywhere(id)
     return empty()
 

@@ -160,7 +160,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
         description = old.description if merges and body.description is None else body.description or ""
         project_db.replace(tx, name, description, (old.config if merges else {}) | (body.config or {}))
 
-    await request.transact(change)
+    await request.transact(change, pure=True)
     return empty()
 
 

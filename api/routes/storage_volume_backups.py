@@ -11,7 +11,7 @@ from lxdnode.api.forward import OnOtherMember
 from lxdnode.api.image_transfer import send_file
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import operation, sync
+from lxdnode.api.responses import operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.storage_volumes import locate, url
 from lxdnode.api.types.backups import BackupPost
@@ -38,10 +38,10 @@ async def list_volume_backups(request: ApiRequest) -> Response:
     view = await request.view()
     backups = volume_backups_db.list_backups(view, _locate_volume(request, view)[1]).values()
     if request.recursion:
-        return sync([_render(backup) for backup in backups])
+        return sync_list(_render(backup) for backup in backups)
     volume = url(request.arguments["pool"], "custom", request.arguments["name"], DEFAULT_PROJECT)
-    return sync(
-        [with_project(f"{volume}/backups/{quote(backup.name, safe='')}", request.project) for backup in backups]
+    return sync_list(
+        with_project(f"{volume}/backups/{quote(backup.name, safe='')}", request.project) for backup in backups
     )
 
 

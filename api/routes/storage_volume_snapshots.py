@@ -9,7 +9,7 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, etag_of, operation, sync
+from lxdnode.api.responses import empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_volume
 from lxdnode.api.routes.storage_volumes import find, locate, url
@@ -40,9 +40,9 @@ async def list_volume_snapshots(request: ApiRequest) -> Response:
     snapshots = {f"{request.arguments['name']}/{snapshot.name}": snapshot for snapshot in _all(request, view)}
     if request.recursion:
         content_type = find(request, view).content_type
-        return sync([_render(name, snapshot, content_type) for name, snapshot in snapshots.items()])
-    return sync(
-        [url(request.arguments["pool"], request.arguments["type"], name, request.project) for name in snapshots]
+        return sync_list(_render(name, snapshot, content_type) for name, snapshot in snapshots.items())
+    return sync_list(
+        url(request.arguments["pool"], request.arguments["type"], name, request.project) for name in snapshots
     )
 
 

@@ -4,6 +4,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from lxdnode.api.types.bounds import Name
+
 NEVER = datetime(1, 1, 1, tzinfo=UTC)
 """Go's zero time, which means "never"."""
 
@@ -11,7 +13,7 @@ NEVER = datetime(1, 1, 1, tzinfo=UTC)
 class BackupsPost(msgspec.Struct):
     """Request to create a container backup. An empty `name` is generated; `expires_at` is a newer name for `expiry`."""
 
-    name: str = ""
+    name: Name = ""
     expiry: datetime | None = None
     expires_at: datetime | None = None
     container_only: bool = False
@@ -23,7 +25,7 @@ class BackupsPost(msgspec.Struct):
 class BackupPost(msgspec.Struct):
     """Request to rename a container backup."""
 
-    name: str = ""
+    name: Name = ""
 
 
 class Backup(msgspec.Struct):

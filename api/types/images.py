@@ -1,14 +1,17 @@
 """Request and response types of /1.0/images."""
 
 from datetime import datetime
+from typing import Annotated
 
 import msgspec
+
+from lxdnode.api.types.bounds import BOUNDED, Name, ProfileNames
 
 
 class AliasName(msgspec.Struct):
     """Name and description of an alias, as listed in an image or requested for a new one."""
 
-    name: str = ""
+    name: Name = ""
     description: str = ""
 
 
@@ -21,7 +24,7 @@ class Source(msgspec.Struct):
 
     type: str = ""
     mode: str = ""
-    name: str = ""
+    name: Name = ""
     alias: str = ""
     fingerprint: str = ""
     url: str = ""
@@ -41,7 +44,7 @@ class ImagesPost(msgspec.Struct):
     public: bool = False
     auto_update: bool = False
     properties: dict[str, str] = {}
-    aliases: list[AliasName] = []
+    aliases: Annotated[list[AliasName], BOUNDED] = []
     compression_algorithm: str = ""
 
 
@@ -63,7 +66,7 @@ class ImagePut(msgspec.Struct):
     auto_update: bool | None = None
     public: bool | None = None
     properties: dict[str, str] | None = None
-    profiles: list[str] | None = None
+    profiles: ProfileNames | None = None
     expires_at: datetime | None = None
 
 
@@ -104,7 +107,7 @@ class Image(msgspec.Struct):
 class AliasesPost(msgspec.Struct):
     """Request to create an image alias."""
 
-    name: str = ""
+    name: Name = ""
     target: str = ""
     description: str = ""
 
@@ -119,7 +122,7 @@ class AliasPut(msgspec.Struct):
 class AliasPost(msgspec.Struct):
     """Request to rename an image alias."""
 
-    name: str = ""
+    name: Name = ""
 
 
 class Alias(msgspec.Struct):

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.api.types.bounds import Name, ProfileNames
 from lxdnode.node.instances.failover.status import FailoverStatus
 
 Devices = dict[str, dict[str, str]]
@@ -47,12 +48,12 @@ class ContainersPost(msgspec.Struct):
     it is created.
     """
 
-    name: str = ""
+    name: Name = ""
     architecture: str = ""
     config: dict[str, str] = {}
     devices: Devices = {}
     ephemeral: bool = False
-    profiles: list[str] | None = None
+    profiles: ProfileNames | None = None
     stateful: bool = False
     description: str = ""
     instance_type: str = ""
@@ -68,7 +69,7 @@ class ContainerPut(msgspec.Struct):
     config: dict[str, str] | None = None
     devices: Devices | None = None
     ephemeral: bool | None = None
-    profiles: list[str] | None = None
+    profiles: ProfileNames | None = None
     description: str | None = None
     restore: str = ""
     stateful: bool = False
@@ -88,7 +89,7 @@ class ContainerPost(msgspec.Struct):
     `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
     """
 
-    name: str = ""
+    name: Name = ""
     migration: bool = False
     live: bool = True
     pool: str = ""
@@ -172,7 +173,7 @@ class SnapshotsPost(msgspec.Struct):
     `snapshots.expiry`.
     """
 
-    name: str = ""
+    name: Name = ""
     stateful: bool = False
     expires_at: datetime | None = None
 
@@ -186,7 +187,7 @@ class SnapshotPut(msgspec.Struct):
 class SnapshotPost(msgspec.Struct):
     """Request to rename or migrate a container snapshot."""
 
-    name: str = ""
+    name: Name = ""
     migration: bool = False
     live: bool = False
     target: Target | None = None

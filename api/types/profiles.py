@@ -2,13 +2,15 @@
 
 import msgspec
 
+from lxdnode.api.types.bounds import Name
+
 Devices = dict[str, dict[str, str]]
 
 
 class ProfilesPost(msgspec.Struct):
     """Request to create a profile."""
 
-    name: str = ""
+    name: Name = ""
     description: str = ""
     config: dict[str, str] = {}
     devices: Devices = {}
@@ -25,7 +27,7 @@ class ProfilePut(msgspec.Struct):
 class ProfilePost(msgspec.Struct):
     """Request to rename a profile."""
 
-    name: str = ""
+    name: Name = ""
 
 
 class Profile(msgspec.Struct):

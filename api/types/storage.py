@@ -4,13 +4,14 @@ from datetime import datetime
 
 import msgspec
 
+from lxdnode.api.types.bounds import Name
 from lxdnode.api.types.instances import Target
 
 
 class PoolsPost(msgspec.Struct):
     """Request to create a storage pool."""
 
-    name: str = ""
+    name: Name = ""
     driver: str = ""
     description: str = ""
     config: dict[str, str] = {}
@@ -59,7 +60,7 @@ class Resources(msgspec.Struct):
 class VolumeSource(msgspec.Struct):
     """Source of a new storage volume that is copied or migrated."""
 
-    name: str = ""
+    name: Name = ""
     type: str = ""
     pool: str = ""
     mode: str = ""
@@ -74,7 +75,7 @@ class VolumeSource(msgspec.Struct):
 class VolumesPost(msgspec.Struct):
     """Request to create a storage volume."""
 
-    name: str = ""
+    name: Name = ""
     type: str = ""
     description: str = ""
     config: dict[str, str] = {}
@@ -85,7 +86,7 @@ class VolumesPost(msgspec.Struct):
 class VolumePost(msgspec.Struct):
     """Request to rename a storage volume, move it to another pool or project, or migrate it."""
 
-    name: str = ""
+    name: Name = ""
     pool: str = ""
     project: str = ""
     migration: bool = False
@@ -136,14 +137,14 @@ class VolumeState(msgspec.Struct):
 class VolumeSnapshotsPost(msgspec.Struct):
     """Request to create a volume snapshot. `expires_at` defaults to the volume's `snapshots.expiry`."""
 
-    name: str = ""
+    name: Name = ""
     expires_at: datetime | None = None
 
 
 class VolumeSnapshotPost(msgspec.Struct):
     """Request to rename a volume snapshot or, with `migration`, to send it to another member or server."""
 
-    name: str = ""
+    name: Name = ""
     migration: bool = False
     target: Target | None = None
 
@@ -169,7 +170,7 @@ class VolumeSnapshot(msgspec.Struct):
 class VolumeBackupsPost(msgspec.Struct):
     """Request to create a backup of a custom volume. An empty `name` is generated."""
 
-    name: str = ""
+    name: Name = ""
     expires_at: datetime | None = None
     volume_only: bool = False
     optimized_storage: bool = False

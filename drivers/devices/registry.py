@@ -90,8 +90,12 @@ def _type_error(device: Device) -> str:
 
 def with_nat_targets(devices: Mapping[str, Device]) -> dict[str, Device]:
     """Return a container's devices, with its first static address in place of each wildcard target of a NAT proxy."""
+    first: dict[int, IPv4Address | IPv6Address] = {}
+    if any(device["type"] == "proxy" and nat_target(device) for device in devices.values()):
+        for address in _static_addresses(devices):
+            first.setdefault(address.version, address)
     return {
-        name: with_nat_target(device, _static_addresses(devices)) if device["type"] == "proxy" else device
+        name: with_nat_target(device, first.values()) if device["type"] == "proxy" else device
         for name, device in devices.items()
     }
 

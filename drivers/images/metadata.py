@@ -4,6 +4,7 @@ These files come from untrusted images, so their size is limited and symlinks ar
 written only inside the container's root.
 """
 
+import io
 import os
 import tarfile
 import time
@@ -11,15 +12,16 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 import msgspec
 import structlog
-import trio
 import yaml
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, format_os_error, with_remedy
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.templating.tags import render
@@ -35,7 +37,7 @@ MAX_FILE_SIZE = 1 << 20
 _HEAD_SIZE = 64 << 10
 """Bytes at the start of an image that are read and decompressed outside the sandbox."""
 _GZIP_WINDOW = 16 + zlib.MAX_WBITS
-_MAX_DEPTH = 100
+MAX_YAML_DEPTH = 100
 """Maximum YAML nesting depth. Older libyaml has no limit and crashes with a stack overflow."""
 MAX_YAML_NODES = 100_000
 """Maximum number of YAML nodes. Each takes about 10 microseconds, and one megabyte can hold half a million. A backup
@@ -69,9 +71,9 @@ async def read(archive: Path) -> Metadata:
         DriverError: The file is missing, too large or invalid.
     """
     kind = detect(archive)
-    if (leading := await trio.to_thread.run_sync(_parse_first_member, archive, kind)) is not None:
+    if (leading := await compute(_parse_first_member, archive, kind)) is not None:
         return leading
-    return await trio.to_thread.run_sync(parse, await _search(archive, kind))
+    return await compute(parse, await _search(archive, kind))
 
 
 def _parse_first_member(archive: Path, kind: Format) -> Metadata | None:
@@ -151,8 +153,8 @@ def load_untrusted_yaml(text: bytes) -> Any:
     depth = 0
     for number, event in enumerate(yaml.parse(text, Loader=yaml.CBaseLoader)):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
-        if depth > _MAX_DEPTH:
-            raise yaml.YAMLError(f"nesting depth is more than {_MAX_DEPTH}")
+        if depth > MAX_YAML_DEPTH:
+            raise yaml.YAMLError(f"nesting depth is more than {MAX_YAML_DEPTH}")
         if isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("YAML aliases are not supported: replace them with their values")
         if number > MAX_YAML_NODES:
@@ -169,9 +171,39 @@ def _reject_tag_directives(text: bytes) -> None:
             raise yaml.YAMLError(f"the document has more than {MAX_YAML_NODES} elements")
 
 
+def dump_yaml(document: Any) -> bytes:
+    """Serialize dicts, lists and scalars as YAML without aliases. Call from a worker thread.
+
+    `yaml.dump` first builds a node for every element. Traversing millions of them, in libyaml's binding or in the
+    garbage collector, would hold the interpreter lock for seconds.
+    """
+    start = (yaml.StreamStartEvent(), yaml.DocumentStartEvent())
+    end = (yaml.DocumentEndEvent(), yaml.StreamEndEvent())
+    events = chain(start, _yaml_events(yaml.SafeDumper(io.StringIO()), document), end)
+    text: str = yaml.emit(events, Dumper=yaml.CSafeDumper, allow_unicode=True)
+    return text.encode()
+
+
+def _yaml_events(dumper: Any, value: Any) -> Iterator[yaml.Event]:
+    if isinstance(value, dict):
+        yield yaml.MappingStartEvent(None, None, True)
+        for item in chain.from_iterable(value.items()):
+            yield from _yaml_events(dumper, item)
+        yield yaml.MappingEndEvent()
+    elif isinstance(value, list | tuple):
+        yield yaml.SequenceStartEvent(None, None, True)
+        for item in value:
+            yield from _yaml_events(dumper, item)
+        yield yaml.SequenceEndEvent()
+    else:
+        node = dumper.represent_data(value)
+        may_be_unquoted = node.tag == dumper.resolve(yaml.ScalarNode, node.value, (True, False))
+        yield yaml.ScalarEvent(None, node.tag, (may_be_unquoted, isinstance(value, str)), node.value)
+
+
 def encode(metadata: Metadata) -> bytes:
     """Serialize image metadata to the text of `metadata.yaml`."""
-    return yaml.safe_dump(msgspec.to_builtins(metadata), sort_keys=False, allow_unicode=True).encode()
+    return dump_yaml(msgspec.to_builtins(metadata))
 
 
 def parse(text: bytes) -> Metadata:

@@ -30,6 +30,8 @@ load.
 _MAX_LENGTH = 500
 """Maximum length of a schedule or pattern. Both are parsed in the event loop and can come from an untrusted backup."""
 _RENDER_SECONDS = 1.0
+_CHECK_STEPS = 500
+"""Template steps of a pattern. Without loops, even the longest pattern needs fewer."""
 _CHECK_SECONDS = 0.1
 """CPU time for the trial rendering of a pattern, which runs in the event loop."""
 
@@ -111,7 +113,7 @@ def check_pattern(pattern: str) -> None:
     if pattern.count("%d") > 1:
         raise ValueError("Snapshot pattern may contain '%d' only once")
     try:
-        name = render(pattern, {"creation_date": datetime.now(UTC)}, time.thread_time() + _CHECK_SECONDS)
+        name = render(pattern, {"creation_date": datetime.now(UTC)}, time.thread_time() + _CHECK_SECONDS, _CHECK_STEPS)
     except TemplateError as error:
         raise ValueError(f'Invalid snapshots.pattern "{pattern}": {error}') from None
     if pattern and (name in ("", ".", "..") or "/" in name):

@@ -4,6 +4,7 @@ Orphans result from restoring a database backup or from copying data into a pool
 request.
 """
 
+import dataclasses
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -233,7 +234,7 @@ class Orphans:
         _check_name(tx, orphan)
         id = recovered.id if recovered.id and tx.get(CONTAINERS, recovered.id) is None else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
-        instance_db.reserve(tx, id, spec, self._containers.host, "")
+        instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._containers.host, "")
         instance_db.mark_created(tx, id)
         return id
 

@@ -3,10 +3,11 @@
 Also has helpers that copy data between websockets and byte streams.
 """
 
+import json
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Protocol
+from typing import Any, Protocol
 
 import trio
 
@@ -24,6 +25,7 @@ _CONNECT_TIMEOUT = 10.0
 """Seconds for a client to connect the required websockets. LXD allows 5, which is too short on a busy host."""
 _MAX_USES = 3
 """Maximum connections per secret. Each is kept, with its unread messages, until the operation ends."""
+_MAX_CONTROL_MESSAGE = 64 << 10
 MALFORMED_MESSAGE_ERRORS = (ValueError, TypeError, AttributeError, KeyError, OverflowError, RecursionError)
 """Exceptions that parsing a malformed control message can raise. Such messages are ignored."""
 
@@ -147,3 +149,10 @@ async def send_from(read: Callable[[int], Awaitable[bytes | bytearray]], socket:
             break
         await socket.send(bytes(data))
     await socket.send(END)
+
+
+def parse_control_message(text: str | bytes) -> Any:
+    """Parse a JSON control message. Raises one of `MALFORMED_MESSAGE_ERRORS` if it is malformed or too long."""
+    if len(text) > _MAX_CONTROL_MESSAGE:
+        raise ValueError("the control message is too long")
+    return json.loads(text)

@@ -223,7 +223,7 @@ async def create(
     """Create a container, first downloading its image if necessary, and return its ID."""
     if isinstance(origin, RemoteImageSource):
         if admission.has_policy(node.store.view(), wanted.project):  # Fail before the download.
-            node.store.dry_run(lambda tx: db.reserve(tx, new_id(), wanted, containers.host, operation.id))
+            await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), wanted, containers.host, operation.id))
         origin = await download(node, downloads, wanted.project, origin, operation, requestor)
         wanted = replace(
             wanted,

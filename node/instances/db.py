@@ -45,6 +45,7 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project, qualify, with_project
@@ -86,6 +87,7 @@ class ContainerSpec:
         created_at: Unix timestamp, or None for now.
         source_config: Configuration and devices of the source container. Unsupported keys in it, such as those of a
             newer server, are preserved.
+        is_adopted: The container's volume is already here, so its configuration may exceed the bounds.
     """
 
     name: str
@@ -101,6 +103,7 @@ class ContainerSpec:
     created_at: float | None = None
     source_config: validation.LocalConfig = validation.EMPTY_LOCAL_CONFIG
     project: str = DEFAULT_PROJECT
+    is_adopted: bool = False
 
 
 def url(project: str, name: str) -> str:
@@ -147,6 +150,8 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
         raise NodeError("Requested architecture isn't supported by this host")
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
+    size = bounds.measure(own | volatile_keys, local, (profile for _, profile in profiles))
+    bounds.check(f'Container "{wanted.name}" with its profiles', size, size if wanted.is_adopted else None)
     with error_context(_CREATING):
         config, devices = validation.validate_and_expand(
             tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
@@ -233,6 +238,13 @@ def update(
     validation.check_inherited_root_disk(old.container.devices, devices, [profile for _, profile in profile_records])
     own, volatile_keys = volatile.split(without_empty(config))
     local = {name: without_empty(entry) for name, entry in devices.items()}
+    # What a snapshot has stored must stay restorable, so only its profiles count then.
+    added = validation.EMPTY_LOCAL_CONFIG if is_restored else (own | volatile_keys, local)
+    bounds.check(
+        f'Container "{old.name}" with its profiles',
+        bounds.measure(*added, (profile for _, profile in profile_records)),
+        bounds.measure(old.local, old.container.devices, (tx.get(PROFILES, one) for one in old.container.profiles)),
+    )
     validation.check_root_disk(old.container, local)  # Before the error that the other pool does not exist.
     previous = (own, local) if is_restored else (old.container.config, old.container.devices)
     expanded, expanded_devices = validation.validate_and_expand(
@@ -416,6 +428,7 @@ def _change_project(tx: Tx, old: Expanded, moved: Container) -> None:
     project = get_project(tx, moved.project).name
     profiles = dict(validation.find_profiles_for_create(tx, project, old.profiles))
     records = list(profiles.values())
+    bounds.check(f'Container "{moved.name}" with its profiles', bounds.measure(moved.config, moved.devices, records))
     devices = snapshot_db.with_root_pool(moved.devices, overlay(records, {}, moved.devices)[1], moved.pool)
     validation.validate_and_expand(tx, project, moved.config, devices, records, (moved.config, devices), None)
     for id, snapshot in list(tx.all(SNAPSHOTS, old.id)):

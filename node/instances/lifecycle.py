@@ -95,7 +95,9 @@ class Lifecycle:
         request = f"create container {qualify(wanted.project, wanted.name)}"
         await self._node.wait_until_ready()
         reserve = partial(db.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
-        container = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
+        container = await self._node.store.transact(
+            reserve, requestor=requestor, request=request, waits=True, pure=True
+        )
         async with self._node.locks.hold(id, "create"), Rollback() as undo:
             undo.add(f"delete the record of container {wanted.name}", self.delete_records, id)
             async with self.runner.maas.changing(None, self._get(id)):
@@ -108,6 +110,7 @@ class Lifecycle:
                 volatile, volume = (sink.volatile, sink.volume) if sink else ({}, {})
                 await self._node.store.transact(
                     lambda tx: db.mark_created(tx, id, snapshots, volatile, volume),
+                    pure=True,
                     requestor=requestor,
                     request=request,
                     undo=undo,
@@ -150,7 +153,7 @@ class Lifecycle:
             name, store = instance.qualified_name, self._node.store
             with self.root_volumes.resizing(instance, change(instance)):
                 old, new = await store.transact(
-                    write, requestor=requestor, request=f"update container {name}", waits=True
+                    write, requestor=requestor, request=f"update container {name}", waits=True, pure=True
                 )
                 try:
                     await preflight.check_next_start(self._node, self.runner, id)
@@ -167,11 +170,11 @@ class Lifecycle:
     async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
         """Raise Invalid if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
         wanted = change(old)
-        db.check_volatile(old, wanted["config"])
+        await self._node.store.evaluate(lambda _tx: db.check_volatile(old, wanted["config"]))
         raw = wanted["config"].get("raw.lxc", "")
         if raw and raw != old.local.get("raw.lxc"):
             # Dry run first: its error messages are clearer.
-            db.update(Tx(self._node.log.state), old.id, self.host, **wanted)
+            await self._node.store.evaluate(lambda tx: db.update(tx, old.id, self.host, **wanted))
             await self.runner.driver.validate(wanted["config"])
 
     async def rename(self, id: str, new: str, requestor: str, project: str = "") -> None:

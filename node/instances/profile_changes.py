@@ -4,6 +4,7 @@ A profile update waits for the reachable members. Offline members apply the chan
 """
 
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 import structlog
@@ -142,7 +143,7 @@ class ProfileChanges:
         async for id, container in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
                 if check:
-                    db.check_with_profiles(view, id, self._runner.host)
+                    await self._node.store.evaluate(partial(db.check_with_profiles, id=id, host=self._runner.host))
                     await preflight.check_next_start(self._node, self._runner, id)
                 if is_new:
                     await self._apply_to(expand(view, id), self._applied.get(profile), updates.get(id))

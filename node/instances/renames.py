@@ -40,7 +40,7 @@ class Renames:
         """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
         if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
             raise NodeError(db.RENAME_RUNNING_ERROR)
-        self._node.store.dry_run(lambda tx: db.rename(tx, instance.id, new, project))
+        await self._node.store.dry_run_pure(lambda tx: db.rename(tx, instance.id, new, project))
         for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, instance.id)):
             await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
         self._in_progress.add(instance.id)

@@ -2,7 +2,8 @@
 
 import secrets
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from itertools import count
 
 from lxdnode.drivers.config import interface_name, is_true, mac_address
 from lxdnode.drivers.linux import idmap
@@ -66,12 +67,15 @@ def fill(tx: Tx, id: str, volatile: Mapping[str, str], devices: Mapping[str, Map
     """
     kept = {key: value for key, value in volatile.items() if not _is_stale(key, value, devices)}
     kept.setdefault(UUID, str(uuid.uuid4()))
+    taken = {device.get("name") for device in devices.values()}
+    taken |= {value for key, value in kept.items() if key.endswith(".name")}
+    free_names = {"nic": _free_names("eth", taken), "infiniband": _free_names("ib", taken)}
     for name, device in sorted(devices.items()):
         if device.get("type") not in ("nic", "infiniband"):
             continue
         key = f"{PREFIX}{name}."
-        if not device.get("name"):
-            kept.setdefault(f"{key}name", _free_name(device, devices, kept))
+        if not device.get("name") and f"{key}name" not in kept:
+            kept[f"{key}name"] = next(free_names[device["type"]])
         if device["type"] == "nic" and device.get("nictype") not in _OWN_HWADDR and not device.get("hwaddr"):
             kept.setdefault(f"{key}hwaddr", _generate_mac(tx))
     _claim(tx, id, _addresses(volatile), _addresses(kept))
@@ -160,11 +164,8 @@ def _is_valid(check: Callable[[str], None], value: str) -> bool:
     return True
 
 
-def _free_name(device: Mapping[str, str], devices: Mapping[str, Mapping[str, str]], volatile: Mapping[str, str]) -> str:
-    taken = {entry.get("name") for entry in devices.values()}
-    taken |= {value for key, value in volatile.items() if key.endswith(".name")}
-    prefix = "eth" if device["type"] == "nic" else "ib"
-    return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
+def _free_names(prefix: str, taken: set[str | None]) -> Iterator[str]:
+    return (name for number in count() if (name := f"{prefix}{number}") not in taken)
 
 
 def _generate_mac(tx: Tx) -> str:

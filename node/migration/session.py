@@ -26,6 +26,7 @@ from typing import Protocol
 import trio
 
 from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import block_volume_files, fsutil, rsync
 from lxdnode.node.errors import NodeError
@@ -237,7 +238,7 @@ def freeze_timeout(size: int = 0) -> Iterator[None]:
 async def _receive_sink_header(control: Socket) -> Header:
     try:
         with trio.fail_after(_HEADER_TIMEOUT):
-            return await trio.to_thread.run_sync(decode_header, await _binary(control))
+            return await compute(decode_header, await _binary(control))
     except trio.TooSlowError:
         raise NodeError(f"The other server did not send its migration header within {_HEADER_TIMEOUT:g} s") from None
 
@@ -349,7 +350,7 @@ class Sink:
     async def receive_header(self) -> Header:
         """Wait for the source's migration header and return it."""
         self._control = await self._sockets.get(CONTROL)
-        self.header = await trio.to_thread.run_sync(decode_header, await _binary(self._control))
+        self.header = await compute(decode_header, await _binary(self._control))
         return self.header
 
     async def send_header(
@@ -416,7 +417,7 @@ class Sink:
                     raise NodeError(f"The other server's list of subvolumes is more than {MAX_MESSAGE_SIZE} bytes")
 
         await self.receive_stream("subvolumes", read)
-        subvolumes = await trio.to_thread.run_sync(decode_subvolumes, bytes(text))
+        subvolumes = await compute(decode_subvolumes, bytes(text))
         if [Subvolume("/", stat_result.snapshot) for stat_result in subvolumes if stat_result.path == "/"] != volumes:
             raise NodeError("The other server's list of subvolumes does not match its migration header")
         return subvolumes

@@ -2,6 +2,7 @@
 
 import uuid
 from collections.abc import Mapping
+from functools import cache
 
 import msgspec
 
@@ -13,6 +14,7 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.records import CONTAINERS, Container, expand, profile_users
 from lxdnode.node.networks.records import find_network
+from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
@@ -59,6 +61,7 @@ def create(tx: Tx, profile: Profile) -> str:
     """Create a profile and return its ID."""
     check_name(profile.name)
     profile = _with_content(profile, profile.config, profile.devices)
+    bounds.check(f'Profile "{profile.name}"', bounds.measure(profile.config, profile.devices))
     try:
         check_content(profile, Profile(name=profile.name))
         _check_nics(tx, profile.devices, {})
@@ -77,6 +80,7 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
     """Replace a profile's description, configuration and devices, and return its ID."""
     id, profile = tx.get_by_name(PROFILES, name, project)
     changed = _with_content(msgspec.structs.replace(profile, description=description), config, devices)
+    _check_bounds(tx, id, profile, changed)
     try:
         check_content(changed, profile)
         _check_nics(tx, changed.devices, profile.devices)
@@ -87,6 +91,25 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
     if changed.devices != profile.devices:
         _check_root_disks(tx, id)
     return id
+
+
+def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:
+    """Raise Invalid if a profile change makes the profile, or a container that uses it, too large."""
+    before = bounds.measure(old.config, old.devices)
+    after = bounds.measure(new.config, new.devices)
+    bounds.check(f'Profile "{new.name}"', after, before)
+    if not (growth := after - before):
+        return
+
+    @cache
+    def inherited(*ids: str) -> bounds.Size:
+        return bounds.measure({}, {}, (tx.get(PROFILES, one) for one in ids))
+
+    for _user, container in containers_using(tx, id):
+        size = bounds.measure(container.config, container.devices) + inherited(*container.profiles)
+        # The client may have no access to another project that inherits the profile.
+        name = f'Container "{container.name}"' if container.project == new.project else "A container of another project"
+        bounds.check(f"{name} with its profiles", size + growth, size)
 
 
 def _check_root_disks(tx: Tx, id: str) -> None:

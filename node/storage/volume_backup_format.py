@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import yaml
 
-from lxdnode.drivers.images.metadata import load_untrusted_yaml
+from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
 from lxdnode.node.errors import Invalid
 from lxdnode.node.storage.records import ContentType, Pool, Volume, VolumeSnapshot
 from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
@@ -107,7 +107,7 @@ def encode(pool: Pool, volume: Volume, snapshots: Iterable[VolumeSnapshot]) -> b
         },
     }
     # `to_builtins` turns times into RFC 3339 strings.
-    return yaml.dump(msgspec.to_builtins(index), Dumper=yaml.CSafeDumper, sort_keys=False, allow_unicode=True).encode()
+    return dump_yaml(msgspec.to_builtins(index))
 
 
 def _entry(volume: Volume, record: Volume | VolumeSnapshot) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import archive, block_volume_files, fsutil
 from lxdnode.drivers.storage.base import Driver
@@ -74,7 +75,7 @@ class VolumeBackups:
             view = self._node.store.view()
             snapshots = {} if backup.volume_only else snapshots_db.list_snapshots(view, volume_id)
             pool = view.get_by_name(POOLS, driver.pool)[1]
-            index = await trio.to_thread.run_sync(volume_backup_format.encode, pool, volume, snapshots.values())
+            index = await compute(volume_backup_format.encode, pool, volume, snapshots.values())
             async with self._stable_copy(volume_id, driver, volume, requestor) as files, AsyncExitStack() as stack:
                 parts = {snapshot.name: to_driver_snapshot(key) for key, snapshot in snapshots.items()} | {"": files}
                 paths = {name: await stack.enter_async_context(driver.mounted(part)) for name, part in parts.items()}
@@ -150,7 +151,7 @@ class VolumeBackups:
             name: Name of the new volume, or "" for the name in the backup.
         """
         text = await archive.read(tarball, archive.INDEX) or b""
-        index = await trio.to_thread.run_sync(volume_backup_format.decode, text)
+        index = await compute(volume_backup_format.decode, text)
         saved = index.config.volume
         volumes_db.check_new("custom", name := name or index.name)
         if len(index.config.volume_snapshots) > MAX_SNAPSHOTS:
@@ -173,7 +174,9 @@ class VolumeBackups:
         target = drop_unsupported_keys(
             CopyTarget(pool, volume, requestor), driver, has_quotas=self._copies.has_quotas(pool)
         )
-        self._node.store.dry_run(lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, pool), target.volume))
+        await self._node.store.dry_run_pure(
+            lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, pool), target.volume)
+        )
         return target, index
 
     async def _has_nested_subvolumes(self, tarball: Path) -> bool:
@@ -184,7 +187,9 @@ class VolumeBackups:
         """Create a volume and its snapshots from a decompressed backup that `prepare_import` has accepted."""
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
         saved = [snapshot.to_snapshot() for snapshot in index.config.volume_snapshots]
-        snapshots = validated_snapshots(saved, driver, has_quotas=self._copies.has_quotas(target.pool))
+        snapshots = await compute(
+            partial(validated_snapshots, saved, driver, has_quotas=self._copies.has_quotas(target.pool))
+        )
         is_limited = self._copies.needs_transfer_quota(target)
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:

@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from lxdnode.drivers.config import InvalidKey, parse_size
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, fsutil, keys
@@ -88,7 +89,8 @@ class VolumeMigrations:
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
         has_quotas = self._copies.has_quotas(target.pool)
         target = drop_unsupported_keys(target, driver, has_quotas=has_quotas)
-        snapshots = validated_snapshots([*map(_snapshot_record, header.snapshots)], driver, has_quotas=has_quotas)
+        sent = [*map(_snapshot_record, header.snapshots)]
+        snapshots = await compute(partial(validated_snapshots, sent, driver, has_quotas=has_quotas))
         old = self._copies.volume_to_refresh(target)
         if (old or snapshots) and "delete" not in header.features and not target.volume.is_block:
             raise NodeError(

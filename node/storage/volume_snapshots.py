@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, keys
@@ -327,7 +328,7 @@ async def _next_name(view: View, id: str, volume: Volume) -> str:
     existing = {snapshot.name for snapshot in snapshots_db.list_snapshots(view, id).values()}
     pattern, now = volume.config.get("snapshots.pattern") or DEFAULT_PATTERN, datetime.now(local_zone())
     try:
-        return await trio.to_thread.run_sync(snapshot_name, pattern, now, existing)
+        return await compute(snapshot_name, pattern, now, existing)
     except ValueError as error:
         raise NodeError(str(error)) from None
 

@@ -15,6 +15,7 @@ from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unava
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
+from lxdnode.node.store.evaluation import Evaluator
 from lxdnode.node.store.schema_version import outdated_message
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.errors import (
@@ -94,6 +95,7 @@ class Store:
         self._admit = admit
         self.member = member
         self._commit_markers = CommitMarkers()
+        self._evaluator = Evaluator()
 
     def view(self) -> View:
         """Return a snapshot of the locally applied database. Call `barrier` first for a linearizable read."""
@@ -130,6 +132,7 @@ class Store:
         undo: Rollback | None = None,
         waits: bool = False,
         joins: bool = False,
+        pure: bool = False,
     ) -> T:
         """Run a transaction function on the latest snapshot, commit its writes and return its result.
 
@@ -143,6 +146,7 @@ class Store:
                 other objects.
             joins: This server is joining and will discard its log if it is excluded. Otherwise an excluded server keeps
                 its log, and `undo` waits until it leaves the cluster.
+            pure: `func` meets the conditions of `evaluate`. Set this wherever a client can make it slow.
 
         Raises:
             AlreadyDone: The client-supplied ID was already committed.
@@ -151,11 +155,11 @@ class Store:
         """
         commit = partial(self._commit, undo=undo, waits=waits, joins=joins)
         if transaction is None:
-            return await self._transact(func, requestor, request, None, commit)
+            return await self._transact(func, requestor, request, None, commit, pure)
         await self._check_new(transaction)
         try:
             return await self._transact(
-                partial(_run_unless_committed, transaction, func), requestor, request, transaction, commit
+                partial(_run_unless_committed, transaction, func), requestor, request, transaction, commit, pure
             )
         except Unavailable as error:
             # This attempt changed nothing, but an earlier one with the same ID may be in a log and commit later.
@@ -187,7 +191,27 @@ class Store:
         Raises:
             TooLarge: The transaction would exceed the size limit.
         """
-        self._run(func, tx := Tx(self.log.state))
+        self._check(func, Tx(self.log.state))
+
+    async def dry_run_pure(self, func: Callable[[Tx], object]) -> None:
+        """Like `dry_run`, for a function that may be slow and meets the conditions of `evaluate`."""
+        await self.evaluate(partial(self._check, func))
+
+    async def evaluate(self, func: Callable[[Tx], T]) -> T:
+        """Return the result of a function of the latest snapshot. Its writes are discarded.
+
+        A slow function is aborted and run again in a worker thread, so it must not use trio or any mutable state.
+        """
+        return await self._evaluator.run(self.log, func)
+
+    async def _open(self, func: Callable[[Tx], T], pure: bool) -> tuple[Tx, T]:
+        def run(tx: Tx) -> tuple[Tx, T]:
+            return tx, self._run(func, tx)
+
+        return await self.evaluate(run) if pure else run(Tx(self.log.state))
+
+    def _check(self, func: Callable[[Tx], object], tx: Tx) -> None:
+        self._run(func, tx)
         size, most = len(encode(self._build(tx, "", "", None))), TRANSACTION_LIMIT - _SIZE_MARGIN
         if size > most:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
@@ -198,10 +222,16 @@ class Store:
         return result
 
     async def _transact(
-        self, func: Callable[[Tx], T], requestor: str, request: str, transaction: str | None, commit: _Commit
+        self,
+        func: Callable[[Tx], T],
+        requestor: str,
+        request: str,
+        transaction: str | None,
+        commit: _Commit,
+        pure: bool,
     ) -> T:
         for attempt in range(_ATTEMPTS):
-            tx, result = await self._prepare(func)
+            tx, result = await self._prepare(func, pure)
             if tx.is_empty:
                 return result
             id = transaction and _attempt_id(transaction, attempt)
@@ -261,7 +291,7 @@ class Store:
             since and {(entry.table, entry.group, entry.name) for entry in change.writes}.difference(since[0].keys)
         )
 
-    async def _prepare(self, func: Callable[[Tx], T]) -> tuple[Tx, T]:
+    async def _prepare(self, func: Callable[[Tx], T], pure: bool) -> tuple[Tx, T]:
         """Run a transaction function, and return the open transaction and the function's result.
 
         Raft validates writes at commit time. An error or an empty transaction depends only on reads, so the function is
@@ -270,17 +300,15 @@ class Store:
         Raises:
             Unavailable: Such a result could not be confirmed with the cluster.
         """
-        tx = Tx(self.log.state)
         try:
-            result = self._run(func, tx)
+            tx, result = await self._open(func, pure)
             if not tx.is_empty:
                 return tx, result
         except NodeError:
             pass
         stale = await self.barrier()
-        tx = Tx(self.log.state)
         try:
-            result = self._run(func, tx)
+            tx, result = await self._open(func, pure)
         except NodeError as error:
             if stale is not None:
                 raise Unavailable(

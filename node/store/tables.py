@@ -6,7 +6,7 @@ Also maintains the indexes of names, references and claims on unique resources (
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Generic, TypeVar, get_args, get_origin
 
@@ -108,7 +108,7 @@ class Table(Generic[R]):
 
         Runs when the cache doubles, so it is amortized O(1).
         """
-        cached = self._cache.items()
+        cached = self._cache.copy().items()  # Worker threads read records too.
         self._cache = {
             key: cached_value for key, cached_value in cached if state.get(self.name, *key) is cached_value[0]
         }
@@ -150,10 +150,15 @@ aliases use it.
 
 
 class View:
-    """Read-only snapshot of the cluster database that decodes records. It is cheap to create."""
+    """Read-only snapshot of the cluster database that decodes records. It is cheap to create.
 
-    def __init__(self, state: State) -> None:
+    Args:
+        on_read: Called before each record is decoded. It may raise to abort a long computation.
+    """
+
+    def __init__(self, state: State, on_read: Callable[[], None] | None = None) -> None:
         self.state = state
+        self._on_read = on_read
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
         """Return the undecoded record stored under a key, or None."""
@@ -165,6 +170,8 @@ class View:
 
     def get(self, table: Table[R], id: str, group: str = "") -> R | None:
         """Return the record with the given ID, or None."""
+        if self._on_read:
+            self._on_read()
         document = self.raw_record(table.name, group, id)
         return None if document is None else table.decode(self.state, group, id, document)
 
@@ -177,6 +184,8 @@ class View:
         """Yield (ID, record) for every record in a group, sorted by ID."""
         documents = self.raw_records(table.name, group)
         for id in sorted(documents):
+            if self._on_read:
+                self._on_read()
             yield id, table.decode(self.state, group, id, documents[id])
 
     def find(self, kind: str, name: str, project: str = DEFAULT_PROJECT) -> str | None:
@@ -210,8 +219,10 @@ class View:
 class _Preview(View):
     """A snapshot of the database as it will be after uncommitted writes."""
 
-    def __init__(self, state: State, writes: Mapping[tuple[str, str, str], bytes | None]) -> None:
-        super().__init__(state)
+    def __init__(
+        self, state: State, writes: Mapping[tuple[str, str, str], bytes | None], on_read: Callable[[], None] | None
+    ) -> None:
+        super().__init__(state, on_read)
         self._writes = writes
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
@@ -239,9 +250,9 @@ class Tx(View):
     transaction.
     """
 
-    def __init__(self, state: State) -> None:
-        super().__init__(state)
-        self.peek = View(state)
+    def __init__(self, state: State, on_read: Callable[[], None] | None = None) -> None:
+        super().__init__(state, on_read)
+        self.peek = View(state, on_read)
         self.level = state.level
         self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}
         self._writes: dict[tuple[str, str, str], bytes | None] = {}
@@ -332,7 +343,7 @@ class Tx(View):
 
     def preview(self) -> View:
         """Return a view that includes this transaction's writes, and whose reads cause no conflicts."""
-        return _Preview(self.state, self._writes)
+        return _Preview(self.state, self._writes, self._on_read)
 
     @property
     def is_empty(self) -> bool:

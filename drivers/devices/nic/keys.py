@@ -41,21 +41,27 @@ UNSUPPORTED = {
 IGNORED = (only_off("GVRP", "gvrp"), only_off("OVN", "acceleration", off="none"))
 
 
+_tagged_vlan = between("VLAN ID", 1, 4094)
+
+
 def parse_vlans(value: str) -> tuple[int, ...]:
     """Return the sorted IDs in a list of VLAN IDs and ranges, such as `3,10-12`.
 
     Raises:
         ValueError: An ID is invalid or a range is descending.
     """
-    ids: set[int] = set()
+    ranges: list[tuple[int, int]] = []
     for entry in split_list(value):
         first, dash, last = entry.partition("-")
         for bound in (first, last) if dash else (first,):
-            between("VLAN ID", 1, 4094)(bound or value)
+            _tagged_vlan(bound or value)
         if int(first) > int(last or first):
             raise ValueError(f'Invalid VLAN ID range "{entry}": the first ID is greater than the last')
-        ids.update(range(int(first), int(last or first) + 1))
-    return tuple(sorted(ids))
+        ranges.append((int(first), int(last or first)))
+    ids = [0]
+    for low, high in sorted(ranges):  # Overlapping ranges are expanded only once.
+        ids += range(max(low, ids[-1] + 1), high + 1)
+    return tuple(ids[1:])
 
 
 def _vlan_list(value: str) -> None:

@@ -15,6 +15,7 @@ from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux.idmap import to_host
 
 _ADDRESS = re.compile(r"(?P<host>\[[^\]]+\]|[^:]*):(?P<ports>[0-9,-]+)")
+_MAX_PORTS = 65536
 _INSTANCE_SIDE = ("instance", "container", "guest")
 
 
@@ -27,9 +28,15 @@ def parse(text: str) -> list[Address]:
     Raises:
         ValueError: The address is malformed.
     """
+    first, ranges = _parse_ranges(text)
+    return [Address(first.protocol, first.host, port) for ports in ranges for port in ports]
+
+
+def _parse_ranges(text: str) -> tuple[Address, list[range]]:
+    """Return the first address and the port ranges of a proxy address. Validation has no time to expand them."""
     kind, _, rest = text.partition(":")
     if kind == "unix":
-        return [Address("unix", rest, 0)]
+        return Address("unix", rest, 0), [range(1)]
     if kind not in ("tcp", "udp"):
         raise ValueError(f"Unknown connection type '{kind}'")
     match = _ADDRESS.fullmatch(rest)
@@ -37,7 +44,10 @@ def parse(text: str) -> list[Address]:
         raise ValueError(f"Invalid address '{text}'")
     protocol: Literal["tcp", "udp"] = "tcp" if kind == "tcp" else "udp"
     host = match["host"].strip("[]")
-    return [Address(protocol, host, port) for part in match["ports"].split(",") for port in _range(part)]
+    ranges = [_range(part) for part in match["ports"].split(",")]
+    if sum(map(len, ranges)) > _MAX_PORTS:
+        raise ValueError(f"A proxy address can list at most {_MAX_PORTS} ports: remove the overlapping ranges")
+    return Address(protocol, host, ranges[0].start), ranges
 
 
 def _range(text: str) -> range:
@@ -58,17 +68,18 @@ def _check(device: Device) -> None:
         raise ValueError(
             'Invalid value for device option "bind": Invalid binding side given. Must be "host" or "instance"'
         )
-    listen, connect = parse(device["listen"]), parse(device["connect"])
-    for name, addresses in (("listen", listen), ("connect", connect)):
-        _require_ip_address(name, addresses[0])
-    if len(connect) > len(listen) or (len(connect) not in (1, len(listen))):
+    listen, listen_ports = _parse_ranges(device["listen"])
+    connect, connect_ports = _parse_ranges(device["connect"])
+    _require_ip_address("listen", listen)
+    _require_ip_address("connect", connect)
+    if sum(map(len, connect_ports)) not in (1, sum(map(len, listen_ports))):
         raise ValueError("Cannot map a single port to multiple ports")
-    has_file = listen[0].protocol == "unix" and not listen[0].host.startswith("@")
+    has_file = listen.protocol == "unix" and not listen.host.startswith("@")
     if not has_file and any(device.get(key) for key in ("uid", "gid", "mode")):
         raise ValueError("Only proxy devices for non-abstract unix sockets can carry uid, gid, or mode properties")
-    if is_true(device.get("proxy_protocol")) and (connect[0].protocol != "tcp" or is_true(device.get("nat"))):
+    if is_true(device.get("proxy_protocol")) and (connect.protocol != "tcp" or is_true(device.get("nat"))):
         raise ValueError("The PROXY header can only be sent to tcp servers in non-nat mode")
-    _check_nat(device, listen[0], connect[0])
+    _check_nat(device, listen, connect)
 
 
 def _require_ip_address(key: str, address: Address) -> None:
@@ -98,7 +109,7 @@ def _check_nat(device: Device, listen: Address, connect: Address) -> None:
 
 def nat_target(device: Device) -> str | None:
     """Return the container address that a NAT proxy forwards to, or None if the proxy does not use NAT."""
-    return parse(device["connect"])[0].host if is_true(device.get("nat")) else None
+    return _parse_ranges(device["connect"])[0].host if is_true(device.get("nat")) else None
 
 
 def with_nat_target(device: Device, addresses: Iterable[IPv4Address | IPv6Address]) -> Device:

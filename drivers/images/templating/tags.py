@@ -13,6 +13,7 @@ from lxdnode.drivers.images.templating.expressions import Tokens, apply_filter, 
 from lxdnode.drivers.images.templating.goformat import format_time
 from lxdnode.drivers.images.templating.markup import escape
 from lxdnode.drivers.images.templating.values import (
+    MAX_STEPS,
     Evaluate,
     Node,
     Rendering,
@@ -93,7 +94,7 @@ class _Parser:
         raise TemplateError(f"{end!r} is missing")
 
 
-def render(text: str, variables: Mapping[str, Any], deadline: float = math.inf) -> str:
+def render(text: str, variables: Mapping[str, Any], deadline: float = math.inf, max_steps: int = MAX_STEPS) -> str:
     """Render a template. Undefined variables render as empty strings.
 
     Args:
@@ -103,7 +104,7 @@ def render(text: str, variables: Mapping[str, Any], deadline: float = math.inf) 
     Raises:
         TemplateError: The template is invalid or exceeds a limit.
     """
-    rendering = Rendering(variables, deadline)
+    rendering = Rendering(variables, deadline, max_steps)
     parse(text)(rendering)
     return rendering.text
 

@@ -10,7 +10,7 @@ from typing import Any
 
 MAX_LENGTH = 1 << 20
 """Maximum characters in the output and in any intermediate value."""
-_MAX_STEPS = 100_000
+MAX_STEPS = 100_000
 """Step budget, which bounds nested loops. A step is one tag, one variable, 1000 characters or 10 elements."""
 _INTEGERS = range(-(2**63), 2**63)
 _DECIMAL = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
@@ -67,12 +67,13 @@ class Rendering:
         deadline: CPU time (`time.thread_time`) after which rendering fails.
     """
 
-    def __init__(self, variables: Mapping[str, Any], deadline: float) -> None:
+    def __init__(self, variables: Mapping[str, Any], deadline: float, max_steps: int) -> None:
         self.scope: ChainMap[str, Any] = ChainMap({}, dict(variables))
         self.autoescape = False
         self._parts: list[str] = []
         self._size = 0
         self._steps = 0
+        self._max_steps = max_steps
         self._deadline = deadline
 
     @property
@@ -94,8 +95,8 @@ class Rendering:
             TemplateError: The template has exceeded its work limit or its CPU time limit.
         """
         self._steps += 1 + _size(value) // 1000
-        if self._steps > _MAX_STEPS:
-            raise TemplateError(f"rendering takes more than {_MAX_STEPS} steps")
+        if self._steps > self._max_steps:
+            raise TemplateError(f"rendering takes more than {self._max_steps} steps")
         check_time(self._deadline)
 
     @contextmanager

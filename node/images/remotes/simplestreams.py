@@ -12,6 +12,7 @@ from typing import TypeVar
 import msgspec
 import trio
 
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.images.architectures import canonical, host_architectures
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
@@ -238,7 +239,7 @@ async def _fetch_listing(server: str, options: ConnectionOptions) -> Listing:
     index = await lists.get("streams/v1/index.json", _Index)
     wanted = [entry for entry in index.index.values() if entry.datatype == "image-downloads" and entry.products]
     products = [await lists.get(controller.path, Products) for controller in wanted]
-    return await trio.to_thread.run_sync(listing, server, products)
+    return await compute(listing, server, products)
 
 
 class _ListFetcher:
@@ -260,7 +261,7 @@ class _ListFetcher:
         if self._remaining_budget < 0:
             raise NodeError(f"{url} lists more than can be kept in memory: the simplestreams size limit was exceeded")
         try:
-            return await trio.to_thread.run_sync(partial(msgspec.json.decode, response.body, type=kind))
+            return await compute(partial(msgspec.json.decode, response.body, type=kind))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise NodeError(f"{url} is not a valid simplestreams image list: {error}") from None
 

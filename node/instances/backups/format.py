@@ -4,24 +4,28 @@ Output is compatible with LXD 5.0. Input from LXD 3.3 and 5.0 is accepted. This 
 take a second or two, so call it from a worker thread.
 """
 
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 import msgspec
-import trio
 import yaml
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.images.metadata import load_untrusted_yaml
+from lxdnode.drivers.cpu_work import compute
+from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.records import Devices, Expanded, Snapshot
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.migration.messages import Subvolume
+from lxdnode.node.profiles import bounds
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 
 T = TypeVar("T", bound=msgspec.Struct)
+_MAX_EXPANDED_KEYS = 50_000
+_MAX_EXPANDED_TEXT = 16 << 20
 _NULL = ("null", "~", "")
 
 
@@ -62,7 +66,7 @@ def to_backup_instance(instance: Expanded) -> BackupInstance:
         description=instance.container.description,
         ephemeral=instance.container.ephemeral,
         config=dict(instance.local),
-        devices=_copy_devices(instance.container.devices),
+        devices=instance.container.devices,
         profiles=list(instance.profiles),
         created_at=to_datetime(instance.container.created_at),
         last_used_at=to_datetime(instance.status.last_used_at),
@@ -168,7 +172,7 @@ async def write(
         location: Name of the container's cluster member.
         optimized: The backup holds storage driver send streams instead of plain files.
     """
-    description = _describe(view, instance, snapshots, pool, location)
+    description = await compute(_describe, view, instance, snapshots, pool, location)
     index = {
         "name": instance.name,
         "backend": pool.driver,
@@ -180,19 +184,22 @@ async def write(
         "type": "container",
         "config": description,  # LXD releases after 5.0.2 fail on an index without it.
     }
-    return await trio.to_thread.run_sync(lambda: (_encode(index), _encode(description)), abandon_on_cancel=True)
+    return await compute(lambda: (dump_yaml(index), dump_yaml(description)), abandon_on_cancel=True)
 
 
 async def write_config(view: View, instance: Expanded, snapshots: list[Snapshot], pool: Pool, location: str) -> bytes:
     """Return the contents of `backup.yaml` alone. See `write`."""
-    description = _describe(view, instance, snapshots, pool, location)
-    return await trio.to_thread.run_sync(_encode, description, abandon_on_cancel=True)
+    return await compute(
+        lambda: dump_yaml(_describe(view, instance, snapshots, pool, location)),
+        queue=f"recovery files of {instance.project}",
+        abandon_on_cancel=True,
+    )
 
 
 def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: Pool, location: str) -> dict[str, Any]:
     return {
         "container": _container(instance, location),
-        "snapshots": [_snapshot(view, instance.id, snapshot) for snapshot in snapshots],
+        "snapshots": list(_snapshots(view, instance.id, snapshots)),
         "pool": _pool(pool),
         "volume": _volume(instance.name, instance.container.volume, instance.container.volume_description, location),
         "volume_snapshots": [
@@ -203,11 +210,7 @@ def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: P
 
 def write_header(subvolumes: list[Subvolume]) -> bytes:
     """Return the contents of `optimized_header.yaml`, which maps each send stream to its subvolume."""
-    return _encode({"subvolumes": [msgspec.structs.asdict(entry) | {"uuid": ""} for entry in subvolumes]})
-
-
-def _encode(document: dict[str, Any]) -> bytes:
-    return yaml.dump(document, Dumper=yaml.CSafeDumper, sort_keys=False, allow_unicode=True).encode()
+    return dump_yaml({"subvolumes": [msgspec.structs.asdict(entry) | {"uuid": ""} for entry in subvolumes]})
 
 
 def _common_fields(instance: Expanded) -> dict[str, Any]:
@@ -215,7 +218,7 @@ def _common_fields(instance: Expanded) -> dict[str, Any]:
     return {
         "architecture": instance.container.architecture,
         "config": dict(instance.local),
-        "devices": _copy_devices(instance.container.devices),
+        "devices": instance.container.devices,
         "ephemeral": instance.container.ephemeral,
         "profiles": list(instance.profiles),
         "stateful": instance.status.stateful,
@@ -223,7 +226,7 @@ def _common_fields(instance: Expanded) -> dict[str, Any]:
         "created_at": _format_time(instance.container.created_at),
         "last_used_at": _format_time(instance.status.last_used_at),
         "expanded_config": dict(instance.config),
-        "expanded_devices": _copy_devices(instance.devices),
+        "expanded_devices": instance.devices,
     }
 
 
@@ -232,9 +235,21 @@ def _container(instance: Expanded, location: str) -> dict[str, Any]:
     return {"name": instance.name, **_common_fields(instance), **state}
 
 
-def _snapshot(view: View, container: str, snapshot: Snapshot) -> dict[str, Any]:
-    fields = _common_fields(snapshot_db.as_container(view, container, snapshot))
-    return {"name": snapshot.name, "expires_at": _format_time(snapshot.expires_at or ZERO_TIME), **fields}
+def _snapshots(view: View, container: str, snapshots: list[Snapshot]) -> Iterator[dict[str, Any]]:
+    """Yield the entries of snapshots.
+
+    Each repeats the profiles, which could add up to gigabytes. The expanded settings are only informational, so they
+    are left out from the point at which they become too large.
+    """
+    total = bounds.Size()
+    for snapshot in snapshots:
+        instance = snapshot_db.as_container(view, container, snapshot)
+        fields = _common_fields(instance)
+        total += bounds.measure(instance.config, instance.devices)
+        text = total[bounds.TEXT] + total[bounds.DEVICE_TEXT]
+        if total[bounds.KEYS] + total[bounds.DEVICES] > _MAX_EXPANDED_KEYS or text > _MAX_EXPANDED_TEXT:
+            fields |= {"expanded_config": {}, "expanded_devices": {}}
+        yield {"name": snapshot.name, "expires_at": _format_time(snapshot.expires_at or ZERO_TIME), **fields}
 
 
 def _pool(pool: Pool) -> dict[str, Any]:
@@ -257,11 +272,6 @@ def _volume(name: str, config: dict[str, str], description: str, location: str) 
         "used_by": [],
     }
     return fields | {"location": location, "content_type": "filesystem"}
-
-
-def _copy_devices(devices: Devices) -> Devices:
-    """Deep-copy a device map, because YAML would write an object that occurs twice as an alias."""
-    return {name: dict(device) for name, device in devices.items()}
 
 
 def _format_time(seconds: float) -> str:

@@ -51,7 +51,7 @@ _SUBNETS = ("maas.subnet.ipv4", "maas.subnet.ipv6")
 _SCHEDULE, _MAX_SNAPSHOTS_PER_HOUR = "snapshots.schedule", 4
 """Snapshots use disk space outside the container's quota, and space in the cluster database."""
 _MAX_DEVICES = 64
-"""A bridge has 1023 ports for all containers, and naming thousands of NICs blocks the daemon."""
+"""A bridge has 1023 ports for all containers."""
 _ZFS_STREAMS = "ZFS send streams (the kernel trusts their contents)"
 Bridges = Set[tuple[str, str | None]]
 """(bridge, VLAN) pairs that containers may attach to. The VLAN is "" for untagged and None for any."""

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
@@ -26,6 +27,7 @@ from lxdnode.node.instances.backups import import_policy, signing
 from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Devices, Snapshot, overlay
+from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.source import BackupSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
@@ -84,7 +86,7 @@ async def receive(directory: Path, chunks: AsyncIterator[bytes], max_size: int |
         text = await archive.read(path, archive.INDEX)
         if text is None:
             raise Invalid("Backup is missing index.yaml")
-        return Tarball(path, await trio.to_thread.run_sync(backup_format.read_index, text), max_size)
+        return Tarball(path, await compute(backup_format.read_index, text), max_size)
     except DriverError as error:
         large_files.unlink(path)
         raise Invalid(str(error)) from None
@@ -150,9 +152,8 @@ async def restore(
             container = replace(container, devices=_override_root_pool(view, container, pool))
         volume = description.volume_of()
         container = replace(container, volume=volume.user_keys, volume_description=volume.description)
-        records = tuple(
-            _with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots
-        )
+        entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
+        records = await compute(lambda: tuple(snapshot_db.within_bounds(view, entry) for entry in entries))
         origin = BackupSource(
             path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
         )
@@ -164,7 +165,7 @@ async def restore(
 async def _check_privileges(view: View, project: str, index: Index, saved: list[BackupInstance], plain: Path) -> None:
     """Refuse a backup that grants privileges on the host, unless it is an unmodified export of this cluster."""
     try:
-        import_policy.check_backup(view, project, index, saved)
+        await compute(import_policy.check_backup, view, project, index, saved)
     except NodeError:  # Only now is it worth reading the whole file to verify the signature.
         key = signing.get_key(view)
         if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):
@@ -183,7 +184,7 @@ async def _read_nested_subvolumes(tarball: Tarball) -> tuple[Subvolume, ...]:
             "which is not supported for import. Export the container again without --optimized-storage"
         )
     text = await archive.read(tarball.path, archive.HEADER) or b""
-    return await trio.to_thread.run_sync(backup_format.read_subvolumes, text)
+    return await compute(backup_format.read_subvolumes, text)
 
 
 async def _read_metadata(tarball: Tarball) -> tuple[BackupConfig, BackupInstance, list[BackupInstance]]:
@@ -197,7 +198,7 @@ async def _read_metadata(tarball: Tarball) -> tuple[BackupConfig, BackupInstance
         text = await archive.read(tarball.path, archive.BACKUP_YAML)
         if text is None:
             raise Invalid("Backup is missing backup.yaml")
-        description = await trio.to_thread.run_sync(backup_format.read_backup_config, text)
+        description = await compute(backup_format.read_backup_config, text)
     saved = description.container or description.instance
     if saved is None:
         raise Invalid("Backup does not contain a container")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures, name_of
 from lxdnode.drivers.linux import idmap
@@ -16,6 +17,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver import CheckpointDriver
 from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.instances.running.handle import ContainerPaths
+from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.validation import profile_ids
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
@@ -98,7 +100,8 @@ class ContainerSink:
         project = expand(view, self._id).project
         for snapshot in header.snapshots:
             check_name(snapshot.name)
-        return tuple(_snapshot_record(view, project, snapshot, self._with_checkpoints) for snapshot in header.snapshots)
+        records = (_snapshot_record(view, project, snapshot, self._with_checkpoints) for snapshot in header.snapshots)
+        return await compute(lambda: tuple(snapshot_db.within_bounds(view, record) for record in records))
 
     async def request(self, snapshots: Collection[str]) -> None:
         """Ask the source for a refresh with the named snapshots."""

@@ -5,7 +5,6 @@ from lxdnode.node.instances.records import expand
 from lxdnode.node.instances.running import start_settings
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import Tx
 
 
 async def check_next_start(node: Node, runner: Runner, id: str) -> None:
@@ -18,7 +17,7 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
         DriverError: The AppArmor profile is invalid.
     """
     instance = expand(node.store.view(), id)
-    instance_db.fill_volatile(Tx(node.log.state), id, runner.host)  # Dry run, for validation only.
+    await node.store.evaluate(lambda tx: instance_db.fill_volatile(tx, id, runner.host))  # For validation only.
     if instance.config.get("raw.apparmor") and runner.live(id) is None:
         await runner.apparmor.check(start_settings.confinement(instance.qualified_name, instance.config))
     await runner.driver.validate(instance.config)

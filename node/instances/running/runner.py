@@ -13,6 +13,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
@@ -296,8 +297,12 @@ class Runner:
         if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat indefinitely.
             await self.before_start(instance)
         if not stateful:
-            await trio.to_thread.run_sync(
-                start_settings.apply_templates, self.reports.expand_with_pending(id), rootfs, disk_map
+            await compute(
+                start_settings.apply_templates,
+                self.reports.expand_with_pending(id),
+                rootfs,
+                disk_map,
+                queue=f"templates of {instance.project} in {instance.container.pool}",  # A pool may hang.
             )
         chosen = self._limits.balance({id: instance.config.get("limits.cpu", "")})
         async with self.volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap), Rollback() as undo:

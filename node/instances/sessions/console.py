@@ -1,6 +1,5 @@
 """Attach a client to a container's console over websockets, and access the console log (API extension `console`)."""
 
-import json
 from contextlib import suppress
 
 import trio
@@ -12,6 +11,7 @@ from lxdnode.node.http.operation_websockets import (
     MALFORMED_MESSAGE_ERRORS,
     OperationWebsockets,
     Socket,
+    parse_control_message,
     receive_into,
     send_from,
 )
@@ -72,7 +72,7 @@ class ConsoleSession:
         with suppress(trio.EndOfChannel):
             while True:
                 with suppress(*MALFORMED_MESSAGE_ERRORS):
-                    message = json.loads(await control.receive())
+                    message = parse_control_message(await control.receive())
                     if message["command"] == "window-resize":
                         await self._resize(int(message["args"]["width"]), int(message["args"]["height"]))
 

@@ -3,7 +3,6 @@
 This module handles the command's streams, environment and exit status.
 """
 
-import json
 import os
 import signal
 from collections.abc import Mapping, Sequence
@@ -27,6 +26,7 @@ from lxdnode.node.http.operation_websockets import (
     MALFORMED_MESSAGE_ERRORS,
     OperationWebsockets,
     Socket,
+    parse_control_message,
     receive_into,
     send_from,
 )
@@ -288,7 +288,7 @@ async def _handle_control(sockets: OperationWebsockets, command: Command, termin
     with suppress(trio.EndOfChannel):
         while True:
             with suppress(*MALFORMED_MESSAGE_ERRORS):
-                await _handle_control_message(json.loads(await control.receive()), command, terminal)
+                await _handle_control_message(parse_control_message(await control.receive()), command, terminal)
     if control.is_broken:
         command.signal(signal.SIGKILL)
 

@@ -25,6 +25,7 @@ from lxdnode.node.instances.records import (
     overlay,
 )
 from lxdnode.node.instances.volatile import split
+from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions
 from lxdnode.node.storage.snapshots_db import check_name
@@ -132,6 +133,15 @@ def _put_new(tx: Tx, container: str, id: str, owner: Container, snapshot: Snapsh
             'This "instances_snapshots" entry already exists'
         ) from None
     tx.put(SNAPSHOTS, id, snapshot, container)
+
+
+def within_bounds(view: View, snapshot: Snapshot) -> Snapshot:
+    """Return a snapshot from a backup or another server, or raise Invalid if its configuration is too large."""
+    subject = f'Snapshot "{snapshot.name}" with its profiles'
+    bounds.check(subject, bounds.Size({bounds.PROFILE_COUNT: len(snapshot.profiles)}))  # One may be listed many times.
+    profiles = (view.get(PROFILES, id) for id in snapshot.profiles)
+    bounds.check(subject, bounds.measure(snapshot.config, snapshot.devices, profiles))
+    return snapshot
 
 
 def add(tx: Tx, container: str, snapshot: Snapshot, id: str = "") -> None:

@@ -8,9 +8,9 @@ from functools import partial
 
 import msgspec
 import structlog
-import trio
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import expiry_time
@@ -117,7 +117,7 @@ class Snapshots:
             if not name:
                 existing = {snapshot.name for _, snapshot in view.all(SNAPSHOT_RECORDS, container)}
                 pattern = config.get("snapshots.pattern") or DEFAULT_PATTERN
-                name = await trio.to_thread.run_sync(snapshot_name, pattern, now, existing)
+                name = await compute(snapshot_name, pattern, now, existing)
             return name, expiry_time(config.get("snapshots.expiry", ""), now) if expires_at is None else expires_at
         except ValueError as error:
             raise NodeError(str(error)) from None
@@ -205,7 +205,9 @@ class Snapshots:
                 raise NodeError(_NO_STATE)
             if stateful:
                 self._containers.runner.checkpoints.require("Failed to restore container state.")
-            self._node.store.dry_run(lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host))
+            await self._node.store.dry_run_pure(
+                lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host)
+            )
             lost = self._snapshots_destroyed_by_restore(container, owner, id)
             await self._volumes.check_restore(owner.pool, root_volume(owner), name, lost.values())
             self._node.store.check_quorum()
