@@ -1,7 +1,7 @@
 """Request and response types of /1.0/instances."""
 
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -122,7 +122,7 @@ class ExecPost(msgspec.Struct, rename={"wait_for_websocket": "wait-for-websocket
     """
 
     command: list[str] = []
-    environment: dict[str, str] = {}
+    environment: Annotated[dict[str, str], msgspec.Meta(max_length=8192)] = {}  # putenv(3) takes quadratic time.
     wait_for_websocket: bool = False
     interactive: bool = False
     record_output: bool = False

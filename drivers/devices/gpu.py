@@ -36,10 +36,13 @@ class _Gpu:
         return [str(os.minor(node.stat().st_rdev)) for node in self.nodes if node.name.startswith("card")]
 
 
+_physical = one_of("physical")
+
+
 def _gpu_type(value: str) -> None:
     if value in ("mdev", "mig", "sriov"):
         raise ValueError(f'GPUs of type "{value}" are not supported. Use gputype=physical')
-    one_of("physical")(value)
+    _physical(value)
 
 
 def _check(device: Device) -> None:

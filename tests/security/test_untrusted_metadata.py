@@ -112,10 +112,16 @@ def test_backup_of_container_with_many_keys_does_not_block_daemon(server: Daemon
     server.delete(f"/1.0/images/{fingerprint}")
 
 
-@pytest.mark.parametrize("parts", [2_000_000, 200_000])
-def test_import_rejects_oversized_cpu_list(server: Daemon, parts: int) -> None:
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        (2_000_000, "characters of configuration, but at most"),
+        (200_000, "A CPU limit can list at most 1024 CPUs or ranges"),
+    ],
+)
+def test_import_rejects_oversized_cpu_list(server: Daemon, parts: int, message: str) -> None:
     """The longer list would block the daemon for seconds; the shorter one would be parsed at every start."""
-    with pytest.raises(ApiError, match="A CPU limit can list at most 1024 CPUs or ranges"):
+    with pytest.raises(ApiError, match=message):
         server.call("POST", URL, empty_backup("greedy", {"limits.cpu": ",".join("1" * parts)}, []), HEADERS)
 
 

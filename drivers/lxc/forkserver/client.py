@@ -91,8 +91,9 @@ class ForkServer:
             channel = Channel(action, ours)
             try:
                 with theirs:
-                    await channel.send({"action": action, **fields})
                     await self._send_descriptors(theirs.fileno(), *descriptors)
+                # Only now is there a reader, which a request needs if it exceeds the socket's buffer.
+                await channel.send({"action": action, **fields})
                 reply = await channel.receive()
                 self._has_replied = True
                 return channel, reply
