@@ -17,7 +17,7 @@ import trio
 
 from lxdnode.api.auth import RequestLimiter, Slot, identify
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.cpu_work import compute
+from lxdnode.drivers.cpu_work import compute, origin
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
@@ -159,6 +159,7 @@ async def decode(body: bytes, kind: type[T]) -> T:
     """
     if len(body) < THREAD_THRESHOLD:
         return _decode(body, kind)
+    origin.set(origin.get()._replace(is_large=True))
     if await compute(_has_too_many_values, body):
         raise TooLarge(f"The request body has more than {MAX_JSON_VALUES} JSON values")
     return await compute(_decode, body, kind)

@@ -24,6 +24,8 @@ class Origin(NamedTuple):
 
     client: str = ""
     request: str = ""
+    is_large: bool = False
+    """Whether the request's body is too large to be processed in the event loop."""
 
 
 BACKGROUND = Origin()

@@ -65,9 +65,13 @@ def _watch(loop: trio.lowlevel.TrioToken, loop_thread: int, running: _RunningTas
             missed += 1
             if missed == MISSED_CHECKS:
                 stack = "".join(traceback.format_stack(sys._current_frames()[loop_thread]))
-                cause = running.context.get(origin, BACKGROUND)._asdict()
+                cause = running.context.get(origin, BACKGROUND)
                 logger.warning(
-                    "event loop is stalled", seconds=round(time.monotonic() - began, 1), **cause, stack=stack
+                    "event loop is stalled",
+                    seconds=round(time.monotonic() - began, 1),
+                    request=cause.request,
+                    client=cause.client,
+                    stack=stack,
                 )
         if missed >= MISSED_CHECKS:
             logger.warning("event loop has resumed", seconds=round(time.monotonic() - began, 1))

@@ -486,7 +486,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
             profiles = [DEFAULT_PROFILE] if body.profiles is None else body.profiles
             image_profiles.replace(tx, request.project, fingerprint, profiles)
 
-    await request.transact(rule)
+    await request.transact(rule, pure=True)
     return empty()
 
 

@@ -7,7 +7,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, operation, sync
+from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectResource, ProjectsPost, ProjectState
 from lxdnode.node.operations.operations import Operation
@@ -32,7 +32,7 @@ async def list_projects(request: ApiRequest) -> Response:
     """List the projects sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     names = filter(request.caller.may_access, project_names(view))
-    return sync([_render(view, get_project(view, name)) if request.recursion else _url(name) for name in names])
+    return sync_list(_render(view, get_project(view, name)) if request.recursion else _url(name) for name in names)
 
 
 @blueprint.api_route(

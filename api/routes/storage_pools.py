@@ -7,7 +7,7 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, sync
+from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.node.cluster_resources import db as definition_db
@@ -39,7 +39,7 @@ async def list_pools(request: ApiRequest) -> Response:
     )
     if request.recursion:
         await take_turn()  # The users of each may be all containers.
-        return sync([_render(request, view, id, record, None) for id, record in pools])
+        return sync_list(_render(request, view, id, record, None) for id, record in pools)
     return sync([_url(record.name) for _id, record in pools])
 
 

@@ -394,7 +394,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
         volumes_db.replace_root(tx, tx.get_by_name(POOLS, pool)[1], old.project, old.name, *content(old))
 
     if volume.kind == "container":
-        await request.transact(change_root)
+        await request.transact(change_root, pure=True)
     else:
         await request.services.storage.volumes.update(pool, id, content, request.caller.author)
     return empty()
@@ -484,7 +484,7 @@ def _is_accessible(request: ApiRequest, view: View, volume: Record) -> bool:
 async def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:
     """Render the requested projects' volumes and snapshots in a pool, sorted by type, name and member."""
     volumes = [volume async for volume in Sliced(volumes_db.root_volumes(view, pool.name))]
-    for id, _volume in volumes_db.all_volumes(view, pool_id):
+    async for id, _volume in Sliced(volumes_db.all_volumes(view, pool_id)):
         volumes += snapshots_db.volume_with_snapshots(view, pool_id, id)
     rendered = [
         _render(request, view, pool.name, volume)

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
-import trio
 
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.architectures import canonical
@@ -80,7 +80,7 @@ async def publish(
         shifted = decode(instance.status.volatile.get(_DISK_IDMAP_KEY, ""))
         try:
             async with storage.mounted(instance.container.pool, instance.qualified_name) as volume:
-                text = await trio.to_thread.run_sync(_metadata, volume, instance, source.properties)
+                text = await compute(_metadata, volume, instance, source.properties)
                 with interruptible():
                     await pack(
                         volume,

@@ -307,7 +307,7 @@ class VolumeSnapshots:
     async def _transact(
         self, requestor: str, request: str, rule: Callable[[Tx], None], undo: Rollback | None = None
     ) -> None:
-        await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo)
+        await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo, pure=True)
 
 
 def _restore_source(view: View, id: str, restore: RestoreIntent) -> VolumeSnapshot:

@@ -117,7 +117,9 @@ class Volumes:
         if fresh.kind == "custom" and not fresh.is_block:
             self._pools.disk_limit(pool, fresh.project).check_pool()
         await self._check_no_orphan(driver, fresh)
-        pool_id, id = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
+        pool_id, id = await self._node.store.transact(
+            reserve, requestor=requestor, request=request, waits=True, pure=True
+        )
         async with self._node.locks.hold(id, "create"), Rollback() as undo:
             undo.add(
                 f"delete the record of volume {volume.name}",
@@ -168,7 +170,7 @@ class Volumes:
 
         async with self._node.locks.hold(id, "change"), Rollback() as undo:
             volume = volumes_db.get(self._node.store.view(), pool_id, id)
-            self._node.store.dry_run(replace)
+            await self._node.store.dry_run_pure(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
             self._node.local_state.put(_CHANGES, id, _UpdateIntent())
             undo.add("delete the intent record", self._node.local_state.delete, _CHANGES, id)
@@ -214,7 +216,7 @@ class Volumes:
         def rename(tx: Tx) -> None:
             volumes_db.rename(tx, tx.get_by_name(POOLS, pool), id, name)
 
-        self._node.store.dry_run(rename)
+        await self._node.store.dry_run_pure(rename)
         async with Rollback() as undo:
             self._node.local_state.put(_RENAMES, id, _RenameIntent((before.name, after.name)))
             undo.add("delete the intent record", self._node.local_state.delete, _RENAMES, id)
@@ -277,7 +279,7 @@ class Volumes:
         return record.name if record else id
 
     async def _transact(self, requestor: str, request: str, rule: Callable[[Tx], T], undo: Rollback | None = None) -> T:
-        return await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo)
+        return await self._node.store.transact(rule, requestor=requestor, request=request, undo=undo, pure=True)
 
     def _incarnation(self) -> int:
         member = find_member(self._node.store.view(), self._node.member)

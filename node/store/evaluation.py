@@ -32,7 +32,7 @@ class Evaluator:
     async def run(self, log: RaftNode, func: Callable[[Tx], T]) -> T:
         """Call `func` with a new transaction on the latest state, possibly twice, and return its result."""
         client = origin.get().client
-        if client not in self._slow_clients:
+        if client not in self._slow_clients and not origin.get().is_large:
             try:
                 return self._run_timed(log, func, client, LOOP_SECONDS)
             except _TooSlow:

@@ -220,19 +220,22 @@ class _Preview(View):
     """A snapshot of the database as it will be after uncommitted writes."""
 
     def __init__(
-        self, state: State, writes: Mapping[tuple[str, str, str], bytes | None], on_read: Callable[[], None] | None
+        self,
+        state: State,
+        writes: Mapping[tuple[str, str], Mapping[str, bytes | None]],
+        on_read: Callable[[], None] | None,
     ) -> None:
         super().__init__(state, on_read)
         self._writes = writes
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
-        if (table, group, name) not in self._writes:
+        if name not in self._writes.get((table, group), ()):
             return super().raw_record(table, group, name)
-        value = self._writes[table, group, name]
+        value = self._writes[table, group][name]
         return None if value is None else RawRecord(value, 0)
 
     def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
-        own = {key[2]: value for key, value in self._writes.items() if key[:2] == (table, group)}
+        own = self._writes.get((table, group))
         return _with_writes(super().raw_records(table, group), own) if own else super().raw_records(table, group)
 
 
@@ -343,7 +346,7 @@ class Tx(View):
 
     def preview(self) -> View:
         """Return a view that includes this transaction's writes, and whose reads cause no conflicts."""
-        return _Preview(self.state, self._writes, self._on_read)
+        return _Preview(self.state, self._by_group, self._on_read)
 
     @property
     def is_empty(self) -> bool:

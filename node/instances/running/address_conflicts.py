@@ -77,10 +77,15 @@ class AddressGuard:
         if not names:
             return instance
         servers = {name: server for name in names if (server := await self._networks.dhcp_server(name))}
-        allocate = partial(ip_allocations.allocate, id=id, servers=servers, in_use=in_use)
-        allocate(tx := Tx(self._node.log.state))
-        if not tx.is_empty:
-            await self._reports.transact(f"allocate addresses for container {instance.qualified_name}", allocate)
+
+        def allocate(tx: Tx) -> bool:
+            ip_allocations.allocate(tx, id, servers, in_use=in_use)
+            return not tx.is_empty
+
+        if await self._node.store.evaluate(allocate):
+            await self._reports.transact(
+                f"allocate addresses for container {instance.qualified_name}", allocate, pure=True
+            )
         return expand(self._node.store.view(), id)
 
     def check_start(self, instance: Expanded) -> None:

@@ -157,10 +157,10 @@ class StatusWriter:
         record = self._node.store.view().get(CONTAINERS, id)
         return record.qualified_name if record else id
 
-    async def transact(self, request: str, rule: Callable[[Tx], T]) -> T:
+    async def transact(self, request: str, rule: Callable[[Tx], T], *, pure: bool = False) -> T:
         """Commit a transaction on behalf of the current requestor, or of this member if there is none."""
         requestor = current_requestor.get() or f"member:{self._node.member}"
-        return await self._node.store.transact(rule, requestor=requestor, request=request)
+        return await self._node.store.transact(rule, requestor=requestor, request=request, pure=pure)
 
     async def report(
         self,
