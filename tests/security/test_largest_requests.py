@@ -1,0 +1,46 @@
+"""No request of a restricted client blocks the event loop, which also runs Raft and renews the lease."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import Cluster, Daemon
+from tests.harness.largest_requests import ROUTES, Tenant
+from tests.harness.programs import patched_daemon
+from tests.harness.programs.loop_passes import report_long_passes
+from tests.harness.servers import BRIDGE, POOL, PREFIX
+
+MAX_CPU_SECONDS = 1.0
+"""For one pass of the event loop. The longest takes about a fifth of that."""
+
+
+@pytest.fixture
+def timed(directory: Path) -> Iterator[Daemon]:
+    """A standalone server that reports its long passes in the file `passes`."""
+    created = Cluster(directory / "l", 1, PREFIX + "l", "10.96.0")
+    member = created[1]
+    member.program = patched_daemon(report_long_passes, str(directory / "passes"))
+    try:
+        created.start()
+        member.patch("/1.0", {"config": {"core.https_address": member.address}})
+        member.post("/1.0/storage-pools", POOL)
+        member.post("/1.0/networks", BRIDGE)
+        yield member
+    finally:
+        created.stop()
+
+
+@pytest.mark.slow
+def test_largest_input_of_each_route_leaves_event_loop_responsive(timed: Daemon, directory: Path, image: bytes) -> None:
+    tenant = Tenant(timed, directory / "tenant", image)
+    longest: dict[str, float] = {}
+    with (directory / "passes").open() as passes:
+        assert passes.read(), "the daemon's start is a long pass, and must have been reported"
+        for route in ROUTES:
+            for sent in tenant.inputs(route):
+                tenant.send(route, sent)
+                timed.get("/")  # The pass that sent the response has now been reported.
+                seconds = max(map(float, passes.read().split()), default=0)
+                longest[f"{route.method} {route.path} ({sent.label})"] = seconds
+    assert {request: seconds for request, seconds in longest.items() if seconds > MAX_CPU_SECONDS} == {}
