@@ -54,6 +54,7 @@ nav:
       - reference/extensions.md
       - reference/metrics.md
       - reference/events.md
+      - request-limits.md
       - lxd-differences.md
   - Developing:
       - architecture.md
