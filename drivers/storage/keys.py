@@ -63,7 +63,7 @@ def expiry(value: str, start: datetime) -> datetime:
         ValueError: The expression is malformed.
     """
     terms = value.split()
-    if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", arg) for arg in terms) or len({w[-1] for w in terms}) < len(terms):
+    if len({w[-1] for w in terms}) < len(terms) or not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", arg) for arg in terms):
         raise ValueError(
             with_remedy("Invalid expiry expression", "Use numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
         )

@@ -18,6 +18,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
+from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -61,7 +62,7 @@ class VolumeScheduler:
         }
         for id in set(self._node.local_state.names(CURSORS)) - scheduled.keys():
             self._node.local_state.delete(CURSORS, id)
-        for id, volume in scheduled.items():
+        async for id, volume in Sliced(scheduled.items()):
             try:
                 earliest = min(earliest, await self._take_if_due(id, volume))
             except Exception as error:  # One volume must not stop the snapshots of the others.
@@ -76,10 +77,10 @@ class VolumeScheduler:
         schedule, now = volume.config["snapshots.schedule"], time.time()
         cursor = self._node.local_state.get(CURSORS, id, Cursor)
         if cursor and cursor.schedule == schedule and cursor.done_until < now + _CLOCK_ERROR:
-            if (due := snapshot_keys.next_due(schedule, id, cursor.done_until)) > now:
+            if (due := await snapshot_keys.find_next_due(schedule, id, cursor.done_until)) > now:
                 return due
             if self._node.locks.holder(id):
                 return math.inf
             await self._snapshots.create(id, "", None, f"member:{self._node.member}")
         self._node.local_state.put(CURSORS, id, Cursor(schedule, now))
-        return snapshot_keys.next_due(schedule, id, now)
+        return await snapshot_keys.find_next_due(schedule, id, now)

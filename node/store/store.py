@@ -191,11 +191,13 @@ class Store:
         Raises:
             TooLarge: The transaction would exceed the size limit.
         """
-        self._check(func, Tx(self.log.state))
+        self._run(func, tx := Tx(self.log.state))
+        self._check_size(tx)
 
     async def dry_run_pure(self, func: Callable[[Tx], object]) -> None:
         """Like `dry_run`, for a function that may be slow and meets the conditions of `evaluate`."""
-        await self.evaluate(partial(self._check, func))
+        tx, _result = await self._open(func, pure=True)
+        self._check_size(tx)
 
     async def evaluate(self, func: Callable[[Tx], T]) -> T:
         """Return the result of a function of the latest snapshot. Its writes are discarded.
@@ -210,8 +212,7 @@ class Store:
 
         return await self.evaluate(run) if pure else run(Tx(self.log.state))
 
-    def _check(self, func: Callable[[Tx], object], tx: Tx) -> None:
-        self._run(func, tx)
+    def _check_size(self, tx: Tx) -> None:
         size, most = len(encode(self._build(tx, "", "", None))), TRANSACTION_LIMIT - _SIZE_MARGIN
         if size > most:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")

@@ -160,6 +160,7 @@ def _uploads(route: Route) -> Iterator[Input]:
     elif route.path.endswith("/volumes/<type>"):
         loops = '{% for a in "abcdefghijklm" %}' * 2 + "{% endfor %}" * 2
         snapshots = [{"name": f"s{n}", "config": {"snapshots.pattern": f"{loops}s{n}"}} for n in range(1500)]
+        snapshots.append({"name": ".."})  # Fails after the others are validated, before 1,500 volumes are created.
         volume = {"type": "custom", "config": {"volume": {"name": "imported"}, "volume_snapshots": snapshots}}
         yield Input("backup", _tarball("backup/index.yaml", index | volume, "backup/volume"), headers=_BINARY)
 
@@ -252,7 +253,7 @@ class Tenant:
             for status, error in threads.map(lambda _: self.request(route, sent), range(sent.copies)):
                 summary = f"{route.method} {route.path} ({sent.label}): {status} {error[:300]}"
                 assert status not in (414, 429, 431, 503) and not NOT_DECODED.search(error[:300]), summary
-                assert not (sent.is_valid and error), summary
+                assert not (sent.is_valid and error) and "Internal error" not in error, summary
 
     def request(self, route: Route, sent: Input) -> tuple[int, str]:
         """Send an input once, and return the HTTP status and the error of the request or its operation, or ""."""

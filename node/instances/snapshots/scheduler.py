@@ -101,6 +101,8 @@ class Scheduler:
         earliest = math.inf
         self._timed |= local_containers(self._node.log).keys() & self._changed.take(self._node.log, ())
         async for id in Sliced(list(self._timed)):
+            if (status := self._node.store.view().get(STATUS, id)) and (cursor := status.schedule):
+                await snapshot_keys.find_next_due(cursor.schedule, id, cursor.done_until)  # Cached for the calls below.
             instance = self._local_container(id)
             jobs = [(job, due) for job, due in self._jobs(instance) if due < math.inf] if instance else []
             if not jobs and not (instance and instance.status.schedule):
