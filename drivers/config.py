@@ -432,6 +432,7 @@ class Table:
     ) -> None:
         self._invalid = invalid
         self.ignored = tuple(ignored)
+        self._ignored_names = frozenset(key.name for key in self.ignored)
         self._unsupported = unsupported or {}
         self._unknown = unknown
         self._keys = tuple(keys)
@@ -456,12 +457,16 @@ class Table:
 
     def known(self, config: Mapping[str, str]) -> dict[str, str]:
         """Return a configuration without its unknown and ignored keys."""
-        return {name: value for name, value in config.items() if self.find(name) and not self.ignores(name)}
+        return {
+            name: value
+            for name, value in config.items()
+            if (key := self.find(name)) and key.name not in self._ignored_names
+        }
 
     def ignores(self, name: str) -> bool:
         """Return whether a key is declared as having no effect."""
         key = self.find(name)
-        return any(key is ignored for ignored in self.ignored)
+        return key is not None and key.name in self._ignored_names
 
     def check(self, name: str, value: str, owner: str = "") -> None:
         """Validate one configuration key and its value.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lxdnode.drivers import command
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 
 _ENABLED = Path("/sys/module/apparmor/parameters/enabled")
@@ -256,4 +256,4 @@ async def parse(text: str) -> None:
             timeout=scaled_timeout(_PARSE_TIMEOUT),
         )
     except DriverError as error:
-        raise DriverError(f"Invalid AppArmor profile: {error}") from None
+        raise InvalidSetting(f"Invalid AppArmor profile: {error}") from None

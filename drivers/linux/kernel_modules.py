@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 
 
 async def load(names: str) -> None:
@@ -18,7 +18,7 @@ async def load(names: str) -> None:
         try:
             await run("modprobe", "--", name)
         except DriverError as error:
-            raise DriverError(f"Failed to load kernel module '{name}': {error}") from None
+            raise InvalidSetting(f"Failed to load kernel module '{name}': {error}") from None
 
 
 def _is_loaded(name: str) -> bool:

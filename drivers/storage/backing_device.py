@@ -9,7 +9,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import parse_size
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.storage import fsutil
 
 logger = structlog.get_logger(__name__)
@@ -86,7 +86,7 @@ def block_device(source: str) -> Path:
             "Custom loop file locations are not supported: omit the storage pool's source, or set it to a block device"
         )
     if not device.is_block_device():
-        raise DriverError('invalid "source" property')
+        raise InvalidSetting('invalid "source" property')
     return device
 
 

@@ -15,7 +15,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import parse_size, without_empty
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device, fsutil
@@ -89,7 +89,7 @@ class Btrfs(Dir, StreamingDriver):
         """
         if self._uuid:
             if not await backing_filesystem.exists(self._uuid):
-                raise DriverError('invalid "source" property')
+                raise InvalidSetting('invalid "source" property')
             return self, False
         if self._is_recovered:
             return await self._find_file_system(), False

@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import inode_flags, project_quota
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
@@ -98,7 +98,7 @@ class Dir(Driver):
 
     def _check_source(self) -> None:
         if not self.source.is_absolute():
-            raise DriverError('invalid "source" property')
+            raise InvalidSetting('invalid "source" property')
         if self.source.is_relative_to(self._state) and self.source != self.mount_point:
             raise DriverError(
                 f'DIR storage pool requests in LXD directory "{self._state}" are only valid under '

@@ -23,7 +23,7 @@ from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.devices.proxy import supervisor
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED, with_nat_targets
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.idmap import has_map, supports_idmapped_mount
 from lxdnode.drivers.linux.procfs import idmap_of
@@ -466,7 +466,8 @@ def _as_device_error(name: str) -> Iterator[None]:
         yield
     except (OSError, ValueError, OverflowError, struct.error) as error:
         message = error_message(error) if isinstance(error, OSError) else error
-        raise DriverError(f"Device '{name}' cannot be added: {message}") from error
+        kind = DriverError if isinstance(error, OSError) else InvalidSetting
+        raise kind(f"Device '{name}' cannot be added: {message}") from error
 
 
 def _start(context: DeviceContext) -> list[Part]:

@@ -97,8 +97,9 @@ def test_detach_spares_device_with_same_name_prefix(make: ContainerFactory) -> N
 def test_missing_disk_source_is_rejected_unless_optional(make: ContainerFactory) -> None:
     box = make()
     disk = {"type": "disk", "source": "/no/such", "path": "/mnt/x"}
-    with pytest.raises(ApiError, match=r'^Missing source path "/no/such" for disk "one"$'):
+    with pytest.raises(ApiError, match=r'^Missing source path "/no/such" for disk "one"$') as refused:
         box.add_devices(one=disk)
+    assert refused.value.code == 400
     assert "one" not in box.api.get(box.url)["devices"]
     box.add_devices(
         one=disk | {"optional": "true"}, two=disk | {"path": "/two", "required": "false", "io.cache": "none"}

@@ -229,7 +229,7 @@ def tarball(**texts: str) -> bytes:
         ),
         (
             tarball(index_yaml="name: ../x\npool: default", container__backup_yaml=DESCRIPTION),
-            *(400, "^Invalid instance name"),
+            *(400, '^The character "/" is reserved'),
         ),
         (
             tarball(

@@ -29,7 +29,7 @@ def addresses(member: Daemon, name: str) -> set[str]:
         ({"name": "lxdbr0"}, "The network already exists"),
         ({"name": "eth0"}, "The network already exists"),
         ({"name": "br1", "config": {"x": "y"}}, 'Invalid option for network "br1" option "x"'),
-        ({"name": "br1", "config": {"ipv4.address": "10.1.0.0/24"}}, "Not a usable IPv4 address: 10.1.0.0/24"),
+        ({"name": "br1", "config": {"ipv4.address": "10.1.0.0/24"}}, 'Not a usable IPv4 address "10.1.0.0/24"'),
     ],
 )
 def test_invalid_network_fails_with_lxd_error_message(server: Daemon, body: object, message: str) -> None:

@@ -34,7 +34,7 @@ POOLS = "/1.0/storage-pools"
             400,
             'Invalid option "size"',
         ),
-        ({"name": "p", "driver": "dir", "config": {"source": "x"}}, 500, 'invalid "source" property'),
+        ({"name": "p", "driver": "dir", "config": {"source": "x"}}, 400, 'invalid "source" property'),
     ],
 )
 def test_invalid_pool_fails_with_lxd_error_message(server: Daemon, body: object, code: int, message: str) -> None:

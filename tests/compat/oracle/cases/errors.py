@@ -37,8 +37,7 @@ def instance_creation(t: Session) -> None:
         t.POST(INSTANCES, {"name": name, **EMPTY})
     for name in ("dt2", "a_b"):
         t.POST(f"{INSTANCES}/dt", {"name": name})
-    fields: dict[str, object]
-    for fields in (
+    requests: tuple[dict[str, object], ...] = (
         {"source": {"type": "nosuch"}},
         {"source": {"type": "image"}},
         {"source": {"type": "image", "alias": "nosuch"}},
@@ -55,7 +54,8 @@ def instance_creation(t: Session) -> None:
         {"config": {"limits.memory": "x"}},
         {"devices": {"d": {"type": "nosuch"}}},
         {"devices": {"root": {"type": "disk", "path": "/", "pool": "nosuch"}}},
-    ):
+    )
+    for fields in requests:
         t.POST(INSTANCES, {"name": "new", **EMPTY, **fields})
     t.POST(f"{INSTANCES}?project=nosuch", {"name": "new", **EMPTY})
 
