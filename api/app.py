@@ -25,6 +25,7 @@ from lxdnode.api.routes.monitoring import METRICS_ADDRESS_PATHS, PROBE_PATHS
 from lxdnode.api.server.adapter import HTTPConnection, MatchOnlyRule, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
 from lxdnode.drivers import cpu_work
+from lxdnode.node import budgets
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.services import Services
 from lxdnode.node.settings.settings import Settings
@@ -319,7 +320,7 @@ async def _handle_error(error: Exception) -> Any:
     response = responses.failure(error, f"{scope.get('method', 'GET')} {scope['path']}")
     request: ApiRequest | None = scope.get(SCOPE_KEY)
     if request is not None:
-        request.error = error_message(first_exception(error))
+        request.error = budgets.abbreviate(error_message(first_exception(error)), budgets.LOGGED_SIZE)
         if request.socket is not None and request.socket.accepted:
             await request.socket.close(1011)
             return None

@@ -5,8 +5,9 @@ clients block nobody.
 """
 
 import ipaddress
+import re
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Hashable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Protocol
 from urllib.parse import parse_qsl, urlencode
@@ -15,6 +16,7 @@ from weakref import WeakValueDictionary
 import msgspec
 import trio
 
+from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller, Peer
 from lxdnode.node.auth.logins import is_local
 from lxdnode.node.errors import Forbidden
@@ -127,21 +129,34 @@ def authorize(caller: Caller, headers: Mapping[str, str], allow_untrusted: bool)
 # Concurrency limits.
 
 _TRUSTED, _MEMBERS, _UNTRUSTED, _UNTRUSTED_PER_ADDRESS = 32, 64, 8, 2
-"""Maximum concurrent requests from trusted clients, members, all untrusted clients, and one untrusted address."""
+"""Maximum concurrent requests from administrators, members, all untrusted clients, and one untrusted address."""
+_PER_ACCOUNT = 16
+"""Maximum concurrent requests of one account of restricted clients."""
+_STATE_PATH = re.compile(r"/1\.0/(instances|containers)(/[^/]+/state)?")
 MAX_UNTRUSTED_CONNECTIONS = 512
 """Maximum concurrent connections from untrusted clients, including those in the TLS handshake."""
 MAX_HANDSHAKE_QUEUE = 1024
 """Maximum connections queued for a TLS handshake. The last one waits about as long as a member's connect timeout."""
 
 
-class RequestLimiter:
-    """Concurrency limits for API requests, with separate pools for trusted clients, members and untrusted clients.
+def is_essential(method: str, path: str) -> bool:
+    """Return whether a request reads, deletes, starts or stops, which a client needs in order to free its budgets."""
+    return method in ("GET", "HEAD", "DELETE") or (method == "PUT" and bool(_STATE_PATH.fullmatch(path)))
 
-    The members' pool keeps two members that forward requests to each other from deadlocking. Untrusted clients are also
-    limited per address.
+
+class RequestLimiter:
+    """Limits on the concurrency and the memory of API requests.
+
+    A restricted client can make its requests wait indefinitely, so it shares no pool with others, even when a member
+    forwards them. The members' pool keeps two members that forward requests to each other from deadlocking. The Unix
+    socket has its own pool. Untrusted clients are also limited per address.
     """
 
     def __init__(self) -> None:
+        self.connections = budgets.Ledger(budgets.CONNECTIONS)
+        self.requests = budgets.Ledger(budgets.REQUESTS)
+        self._accounts: WeakValueDictionary[Hashable, trio.CapacityLimiter] = WeakValueDictionary()
+        self._local = trio.CapacityLimiter(_TRUSTED)
         self._trusted = trio.CapacityLimiter(_TRUSTED)
         self._members = trio.CapacityLimiter(_MEMBERS)
         self._untrusted = trio.CapacityLimiter(_UNTRUSTED)
@@ -158,10 +173,13 @@ class RequestLimiter:
             slot.release()
 
     def _limiters(self, caller: Caller) -> list[trio.CapacityLimiter]:
+        if caller.projects is not None:
+            account = budgets.current_account() or caller.account()
+            return [self._accounts.setdefault(account, trio.CapacityLimiter(_PER_ACCOUNT))]
         if caller.member is not None:
             return [self._members]
         if caller.trusted:
-            return [self._trusted]
+            return [self._local if caller.peer.kind == "unix" else self._trusted]
         host = address_prefix(caller.peer.address.rpartition(":")[0].strip("[]"))
         own = self._addresses.setdefault(host, trio.CapacityLimiter(_UNTRUSTED_PER_ADDRESS))
         return [own, self._untrusted]

@@ -18,6 +18,8 @@ import trio
 from lxdnode.api.auth import RequestLimiter, Slot, identify
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute, origin
+from lxdnode.node import budgets
+from lxdnode.node.auth.identity import Caller
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
@@ -141,6 +143,8 @@ class Body:
         data = bytearray()
         with trio.move_on_after(BODY_TIMEOUT) as scope:
             async for chunk in self:
+                if charge := budgets.request_charge.get():
+                    charge.grow(len(chunk))
                 data += chunk
                 if len(data) > limit:
                     raise TooLarge(f"The body has more than {limit} bytes")
@@ -371,12 +375,19 @@ class ApiRequest:
 
         Raises:
             Forbidden: The caller's trust was revoked while the request waited for the slot.
+            OverBudget: The request could start an operation, and the caller has too many.
         """
         async with self._limiter.acquire(self.caller) as slot:
             if not self.node.trust.may_proceed(self.caller):
                 raise Forbidden
+            if self.method not in ("GET", "HEAD"):
+                self.node.operations.ledger.check(budgets.current_account())
             self._body.slot = slot
             yield
+
+    def message_charge(self, caller: Caller | None) -> budgets.Charge:
+        """Return a charge for a websocket's unread messages, which count among the requests of `caller`."""
+        return budgets.Charge(self._limiter.requests, caller.account() if caller else None)
 
     async def while_connected(self, function: Callable[[], Awaitable[T]]) -> T | None:
         """Run `function` and return its result, or return None if the client disconnects or the daemon stops first.

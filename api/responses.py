@@ -36,6 +36,7 @@ _CODES: tuple[tuple[type[BaseException], int], ...] = (
     (errors.AlreadyExists, 409),
     (errors.PreconditionFailed, 412),
     (errors.TooLarge, 413),
+    (errors.OverBudget, 429),
     (errors.NotImplementedHere, 501),
     (errors.Unavailable, 503),
 )

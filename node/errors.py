@@ -47,6 +47,10 @@ class TooLarge(NodeError):
     """The request, or the record that it would create, exceeds the size limit (HTTP 413)."""
 
 
+class OverBudget(NodeError):
+    """The client has too much unfinished work, and can retry when some has ended (HTTP 429)."""
+
+
 class NotImplementedHere(NodeError):
     """The request is valid in LXD's API but not implemented by this server (HTTP 501)."""
 

@@ -3,6 +3,7 @@
 import math
 import re
 import time
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.node import budgets
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
@@ -23,10 +25,13 @@ from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, Operation, lost_operation, parse_id
 from lxdnode.node.operations.visibility import redact_operation
 from lxdnode.node.store.tables import DEFAULT_PROJECT
+from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("operations", __name__)
 
 _NUMBER = re.compile(r"-?[0-9]{1,9}")
+_EXCHANGE_SIZE = 8 << 20
+"""Bytes that the operations share in the list for another member, which would refuse a much longer response."""
 _ROLLBACK_WAIT = 10.0
 """Seconds that a cancellation request waits for the rollback, which then continues in the background."""
 
@@ -51,6 +56,9 @@ async def list_operations(request: ApiRequest) -> Response:
             for project, author, item in listed
             if request.includes(project)
         ]
+    else:
+        share = _EXCHANGE_SIZE // (len(rendered) or 1)
+        rendered = [budgets.abbreviate(item, share) async for item in Sliced(rendered)]
     by_status: dict[str, list[Any]] = {}
     for operation in rendered:
         item = operation if request.recursion else f"/1.0/operations/{operation['id']}"
@@ -142,8 +150,10 @@ async def connect_operation(request: ApiRequest) -> None:
         if not request.node.trust.is_still_trusted(operation.caller):
             raise Forbidden
         request.socket.require_trust(operation.caller)
-    await request.socket.accept(whole=name == CONTROL)
-    await operation.sockets.attach(secret, request.socket)
+    # Backpressure bounds the other websockets, whose messages are split.
+    with request.message_charge(operation.caller) if name == CONTROL else nullcontext() as charge:
+        await request.socket.accept(whole=name == CONTROL, charge=charge)
+        await operation.sockets.attach(secret, request.socket)
 
 
 def _find(request: ApiRequest) -> Operation:

@@ -6,7 +6,8 @@ Unlike hypercorn's TCPServer and HTTPStream, it reads a request body only on dem
 import http.client
 import re
 from collections.abc import Mapping
-from functools import lru_cache
+from contextlib import nullcontext
+from functools import lru_cache, partial
 from time import time
 from typing import Any, cast
 from urllib.parse import unquote
@@ -20,14 +21,15 @@ from quart.wrappers.response import DataBody
 
 from lxdnode.api import responses
 from lxdnode.api.app import App
-from lxdnode.api.auth import is_cross_site, is_embedded
+from lxdnode.api.auth import identify, is_cross_site, is_embedded, is_essential
 from lxdnode.api.forward import splice, tunnel, websocket_owner
 from lxdnode.api.request import BAD_PERCENT_ESCAPE, body_length, headers_of
 from lxdnode.api.server.adapter import is_handshake, serve_websocket
 from lxdnode.api.server.listener import DRAIN_SECONDS, Connection
 from lxdnode.api.server.sendfile import sendfile
+from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller
-from lxdnode.node.errors import Invalid, first_exception
+from lxdnode.node.errors import Invalid, OverBudget, first_exception
 from lxdnode.node.http import h11_limits
 
 logger = structlog.get_logger(__name__)
@@ -76,17 +78,30 @@ class Protocol:
         self._pending_head = b""
         self._lookahead: Any = None  # Look-ahead event after the last body message.
         self._bodiless = False
+        self._connection_charge: budgets.Charge | None = None
         self._is_body_empty = False  # Of the current request.
         self._h11 = h11_limits.Connection(h11.SERVER, HEAD_LIMIT)
 
     async def run(self) -> None:
         """Read and handle requests until the connection is closing."""
-        while not self._client.closing:
-            data = await self._client.read()
-            self._h11.receive_data(data)
-            await self._handle_requests()
-            if not data:
-                break
+        try:
+            self._count_connection(self._app.node.trust.authenticate(self._client.peer, {}))
+            while not self._client.closing:
+                data = await self._client.read()
+                self._h11.receive_data(data)
+                await self._handle_requests()
+                if not data:
+                    break
+        except OverBudget as error:
+            await self._send_error_response(429, str(error))
+        finally:
+            if self._connection_charge:
+                self._connection_charge.release()
+
+    def _count_connection(self, caller: Caller | None) -> None:
+        """Charge the connection to its client once that is known to be restricted, or raise OverBudget."""
+        if self._connection_charge is None and caller and (account := caller.account()):
+            self._connection_charge = self._app.limiter.connections.admit(account)
 
     async def _handle_requests(self) -> None:
         while not self._client.closing:
@@ -119,12 +134,18 @@ class Protocol:
             await self._app.node.logins.prepare()
         known = self._client.client
         # A restricted client may have gained projects since its last request, and could lose them during this one.
+        account = None
         if self._client.peer.kind == "tls" and not (known and known.is_admin and not known.session):
             caller = self._app.node.trust.authenticate(self._client.peer, headers)
             self._client.client = caller if caller and caller.member is None else None
             if caller and caller.session and self._client.is_untrusted:
                 self._client.require_trust(caller)  # A browser has no certificate, but must not be evicted or slowed.
                 self._client.is_untrusted = False
+            self._count_connection(caller)
+            if caller and caller.member is not None:
+                caller = identify(self._app.node.trust, self._client.peer, headers)
+            account = caller.account(is_essential=is_essential(scope["method"], scope["path"])) if caller else None
+        budgets.request_charge.set(None)
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
             await self._create_websocket(request, scope)
             return
@@ -134,7 +155,10 @@ class Protocol:
         self._bodiless = scope["method"] == "HEAD"
         if self._client.peer.kind == "unix" and not self._bodiless:
             scope["lxdnode.send_file"] = self._send_file
-        await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
+        with self._app.limiter.requests.admit(account) if account else nullcontext() as charge:
+            budgets.request_charge.set(charge)
+            send = partial(self._respond_within, charge, scope["method"]) if charge else self._respond
+            await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, send))
         if self._client.is_untrusted and "transfer-encoding" in headers:
             await self._recycle(0)  # Do not drain: chunks and trailers are expensive and would bypass the rate limit.
         else:
@@ -277,6 +301,20 @@ class Protocol:
         if data:
             await self._client.write(data)
 
+    async def _respond_within(self, charge: budgets.Charge, method: str, message: Mapping[str, Any]) -> None:
+        """Like `_respond`, but count the data until the client has read it. The result of a change is always sent.
+
+        Raises:
+            OverBudget: The client has left too much unread. The connection must be closed.
+        """
+        size = len(message.get("body", b""))
+        if method == "GET" and size > budgets.REQUESTS.overhead:
+            charge.grow(size)
+        else:
+            charge.add(size)
+        await self._respond(message)
+        charge.add(-size)
+
     async def _send_file(self, body: responses.FileBody) -> None:
         """Finish a response with a file as its body. The Content-Length must have been set."""
         head, self._pending_head = self._pending_head, b""
@@ -293,11 +331,11 @@ class Protocol:
         body = self._encode(h11.Data(data=cast(DataBody, response.response).data))
         await self._client.write(head + body + self._encode(h11.EndOfMessage()))
 
-    async def _send_error_response(self, status_code: int) -> None:
-        """Send a JSON error response to a malformed HTTP request."""
+    async def _send_error_response(self, status_code: int, message: str = "malformed HTTP request") -> None:
+        """Send a JSON error response before the connection is closed, unless a response has begun."""
         if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             self._client.has_unread_request = True
-            response = responses.error(status_code, "malformed HTTP request")
+            response = responses.error(status_code, message)
             # Otherwise a forwarding member would reuse the connection for another client.
             response.headers["Connection"] = "close"
             await self._send_buffered(response)

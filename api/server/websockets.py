@@ -2,13 +2,15 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 import trio
 from wsproto.connection import Connection, ConnectionState
 from wsproto.events import Event, Message
 
 from lxdnode.node.auth.identity import Caller
+from lxdnode.node.budgets import Charge
+from lxdnode.node.errors import OverBudget
 
 ABNORMAL_CLOSURE = 1006
 """Websocket close code for a connection lost without a close frame (RFC 6455, 7.4.1)."""
@@ -17,6 +19,7 @@ ABNORMAL_CLOSURE = 1006
 SPLIT_SIZE = 64 * 2**10
 """Size in bytes at which an incomplete websocket message is delivered as a separate part."""
 _WHOLE = "lxdnode.whole"
+_CHARGE = "lxdnode.charge"
 
 
 class MessageSplitter:
@@ -40,6 +43,8 @@ class MessageSplitter:
     def events(self) -> Iterator[Event]:
         """Yield the received websocket events, splitting long messages unless that is disabled."""
         for event in self._connection.events():
+            if isinstance(event, Message) and (charge := self._scope.get(_CHARGE)):
+                _count(charge, len(event.data))
             part = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event
             if part is not None:
                 yield part
@@ -56,6 +61,14 @@ class MessageSplitter:
         return replace(event, message_finished=True)
 
 
+def _count(charge: Charge, size: int) -> None:
+    """Count received data, and break the connection if it has a backlog while the budget is used up."""
+    try:
+        (charge.grow if charge.size > SPLIT_SIZE else charge.add)(size)
+    except OverBudget as error:
+        raise trio.BrokenResourceError(str(error)) from None
+
+
 class Socket:
     """A server-side websocket as seen by a route handler."""
 
@@ -68,12 +81,14 @@ class Socket:
         """Close this websocket when `caller` is no longer trusted, even if its client is someone else."""
         self._websocket.scope["state"]["connection"].require_trust(caller)
 
-    async def accept(self, *, whole: bool = False) -> None:
+    async def accept(self, *, whole: bool = False, charge: Charge | None = None) -> None:
         """Accept the websocket upgrade with status 101. Until then, the handler may still return an error.
 
         Args:
             whole: Preserve message boundaries. By default, long messages are split.
+            charge: Counts the messages that have not been read yet.
         """
+        self._websocket.scope[_CHARGE] = charge
         self._websocket.scope[_WHOLE] = whole
         await self._websocket.accept(subprotocol=next(iter(self._websocket.requested_subprotocols), None))
         self.accepted = True
@@ -84,7 +99,10 @@ class Socket:
         Raises:
             trio.EndOfChannel: The client has closed the websocket.
         """
-        return cast(str | bytes, await self._websocket.receive())
+        message: str | bytes = await self._websocket.receive()
+        if charge := self._websocket.scope.get(_CHARGE):
+            charge.add(-len(message))
+        return message
 
     async def send(self, message: str | bytes) -> None:
         """Send a text or binary websocket message.

@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from lxdnode.node.budgets import Account
 from lxdnode.node.projects.records import project_of_url
 
 current_requestor: ContextVar[str] = ContextVar("asking", default="")
@@ -73,6 +74,10 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         """Fingerprint of the trust store entry that authenticated the caller, or "" if none did."""
         kind, _, name = self.author.partition(":")
         return name if kind == "certificate" else ""
+
+    def account(self, *, is_essential: bool = False) -> Account | None:
+        """Return the account whose budgets the caller uses, or None if it is not restricted."""
+        return None if self.projects is None else Account(self.projects, is_essential)
 
     def may_access(self, project: str) -> bool:
         """Return whether the caller's restriction, if it has one, includes a project."""

@@ -4,15 +4,17 @@ Publishing never blocks: a listener that falls too far behind is disconnected.
 """
 
 import json
-from collections.abc import Callable, Iterator, MutableMapping
-from contextlib import contextmanager
+import sys
+from collections.abc import Callable, Hashable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 import structlog
 import trio
 
+from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.history.history import Gap, History
 from lxdnode.node.members.records import STANDALONE
@@ -32,6 +34,10 @@ QUEUE_LIMIT = 16384
 
 `lxc stop --all` produces about ten messages per container at once. Listeners share the message strings.
 """
+_MIN_BACKLOG = 64 << 10
+"""Bytes that a listener may always queue, so that it is not disconnected because another of its account is slow."""
+_MAX_RELAYED_SIZE = 256 << 10
+"""Bytes above which an event is abbreviated for other members. A much longer message would break their connection."""
 _LEVELS = {"debug": "dbug", "info": "info", "warning": "warn", "error": "eror", "exception": "eror", "critical": "crit"}
 _encoder = msgspec.json.Encoder()
 
@@ -40,16 +46,41 @@ class Listener:
     """An event subscriber. Iterating yields JSON messages, and ends if the subscriber falls too far behind."""
 
     def __init__(
-        self, types: frozenset[str], local: bool, project: str | None = None, caller: Caller | None = None
+        self,
+        ledger: budgets.Ledger,
+        types: frozenset[str],
+        local: bool,
+        project: str | None = None,
+        caller: Caller | None = None,
     ) -> None:
         self.types = types
         self._restricted = None if caller is None or caller.is_admin else caller
         self.project = project
         self.local = local
+        self.audience = (local, project, self._restricted and (self._restricted.author, self._restricted.projects))
+        """Equal for listeners that get the same messages."""
         self._send, self._receive = trio.open_memory_channel[str](QUEUE_LIMIT)
+        self._ledger = ledger
+        self._charge = budgets.Charge(ledger, (caller and caller.account()) or object())
 
-    def __aiter__(self) -> trio.MemoryReceiveChannel[str]:
-        return self._receive
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> str:
+        message = await anext(self._receive)
+        self._charge.add(-self._cost(message))
+        return message
+
+    def _cost(self, message: str) -> int:
+        return sys.getsizeof(message) + self._ledger.budget.overhead
+
+    def close(self) -> None:
+        """Discard the queued messages, and end the iteration."""
+        self._send.close()
+        self._charge.release()
+        with suppress(trio.EndOfChannel):
+            while True:
+                self._receive.receive_nowait()
 
     def select(self, message: dict[str, Any], author: str = "") -> dict[str, Any] | None:
         """Return an event as this listener gets it, or None. Log messages and gaps belong to no project.
@@ -63,14 +94,24 @@ class Listener:
             return redact_event(message, author, self._restricted)
         return message | {"author": author} if self.local and author else message
 
+    def render(self, message: dict[str, Any], author: str) -> str:
+        """Return the JSON of an event for this listener, or "" if `select` hides it."""
+        if (selected := self.select(message, author)) is None:
+            return ""
+        text = encode(selected)
+        if self.local and len(text) > _MAX_RELAYED_SIZE:
+            return encode(budgets.abbreviate(selected, _MAX_RELAYED_SIZE))
+        return text
+
     def offer(self, message: str) -> bool:
         """Queue a message for this listener. If its queue is full, close the listener and return False."""
-        try:
-            self._send.send_nowait(message)
-        except trio.WouldBlock:
-            self._send.close()
-            return False
-        return True
+        if self._charge.size < _MIN_BACKLOG or not self._ledger.is_full(self._charge.account):
+            with suppress(trio.WouldBlock, trio.ClosedResourceError):
+                self._send.send_nowait(message)
+                self._charge.add(self._cost(message))
+                return True
+        self.close()
+        return False
 
 
 class Events:
@@ -78,6 +119,7 @@ class Events:
 
     def __init__(self) -> None:
         self._listeners: set[Listener] = set()
+        self._ledger = budgets.Ledger(budgets.EVENTS)
         self._loop: trio.lowlevel.TrioToken
         self.changed = trio.Event()
         self.location: Callable[[], str] = lambda: STANDALONE
@@ -104,12 +146,13 @@ class Events:
         it may see.
         """
         self._loop = trio.lowlevel.current_trio_token()
-        listener = Listener(types, local, project, caller)
+        listener = Listener(self._ledger, types, local, project, caller)
         self._listeners.add(listener)
         self._notify_changed()
         try:
             yield listener
         finally:
+            listener.close()
             self._listeners.discard(listener)
             self._notify_changed()
 
@@ -157,15 +200,12 @@ class Events:
 
     def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False, author: str = "") -> None:
         """Send an event to all listeners that have subscribed to its type."""
-        text = ""
-        for listener in [
-            listener for listener in self._listeners if type in listener.types and not (clients_only and listener.local)
-        ]:
-            if (selected := listener.select(message, author)) is None:
-                continue
-            if selected is message:
-                text = text or encode(message)
-            if not listener.offer(text if selected is message else encode(selected)):
+        listeners = [one for one in self._listeners if type in one.types and not (clients_only and one.local)]
+        texts: dict[Hashable, str] = {}  # A client can have thousands of listeners, which share one string.
+        for listener in listeners:
+            if listener.audience not in texts:
+                texts[listener.audience] = listener.render(message, author)
+            if (text := texts[listener.audience]) and not listener.offer(text):
                 self._listeners.discard(listener)
 
     async def follow(self, history: History, log: RaftNode) -> None:

@@ -3,8 +3,8 @@
 import hashlib
 import secrets
 import uuid
-from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections import Counter, defaultdict, deque
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Set
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Literal
@@ -13,6 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller, current_requestor
 from lxdnode.node.errors import (
     Invalid,
@@ -34,13 +35,6 @@ logger = structlog.get_logger(__name__)
 
 LISTED_SECONDS = 5.0
 """Seconds for which a finished operation is still listed, as in LXD."""
-RESULTS_BUDGET = 8 << 20
-"""Memory budget in bytes for finished operations that can still be read by ID (about 3000 of them).
-
-A client that waits for hundreds of operations fetches some results long after they finish.
-"""
-_RESULT_OVERHEAD = 2048
-"""Estimated memory overhead of an operation in bytes, in addition to its strings."""
 PENDING, RUNNING, CANCELLING, SUCCESS, FAILURE, CANCELLED = 105, 103, 104, 200, 400, 401
 STATUSES = {
     PENDING: "Pending",
@@ -206,7 +200,8 @@ class Operation:
             fault = {"exc_info": error} if is_internal_error(cause) else {}
             names = [url.partition("?")[0].rpartition("/")[2] for url in self._summary()["objects"]]
             self._end(FAILURE, error_message(cause, " ".join([self.description, *names])))
-            logger.warning("operation failed", **self._summary(), reason=self.err, **fault)
+            reason = budgets.abbreviate(self.err, budgets.LOGGED_SIZE)
+            logger.warning("operation failed", **self._summary(), reason=reason, **fault)
         except trio.Cancelled:
             # The daemon is shutting down. Tell the clients that are waiting.
             self._end(FAILURE, "the daemon was shut down")
@@ -261,8 +256,11 @@ class Operations:
         self._incarnation = incarnation
         self._publish = publish
         self._known: dict[str, Operation] = {}
-        self._results: OrderedDict[str, tuple[Operation, int]] = OrderedDict()
-        self._results_size = 0
+        self.ledger = budgets.Ledger(budgets.OPERATIONS)
+        self._results: dict[str, Operation] = {}
+        """Finished operations. A client that waits for hundreds fetches some results long after they finish."""
+        self._result_ledger = budgets.Ledger(budgets.RESULTS)
+        self._result_charges: dict[Hashable, deque[tuple[str, budgets.Charge]]] = defaultdict(deque)
         self._delaying_shutdown: set[Operation] = set()
         self.location: Callable[[], str] = lambda: STANDALONE
         """Returns this member's name. The daemon sets it when the database is open."""
@@ -297,7 +295,13 @@ class Operations:
             requestor: The requestor.
             caller: The operation's secrets are valid only while this caller is trusted.
             project: The project in which the operation is listed and its events are published.
+
+        Raises:
+            OverBudget: The client has too many operations. A task is refused before its request is handled instead,
+                because its caller relies on `run` to clean up.
         """
+        if kind != "task":
+            self.ledger.check(budgets.current_account())
         if kind == "token" and metadata is None:
             metadata = {"secret": new_secret()}
         id = operation_id(self._member, self._incarnation)
@@ -322,30 +326,42 @@ class Operations:
         self._known[id] = operation
         self._publish(operation)
         operation.begin()
-        self._nursery.start_soon(self._run_and_expire, operation, run)
+        self._nursery.start_soon(self._run_and_expire, operation, run, self._charge(operation))
         return operation
 
-    async def _run_and_expire(self, operation: Operation, run: Run | None) -> None:
+    def _charge(self, operation: Operation) -> budgets.Charge:
+        """Count a new operation, with its websockets and the body of its request, to which its work refers."""
+        if (request := budgets.request_charge.get()) is None:
+            return budgets.Charge(self.ledger, None)
+        sockets = len(operation.sockets.secrets) if operation.sockets else 0
+        size = request.size + budgets.size_of(operation.render()) + sockets * self.ledger.budget.overhead
+        return budgets.Charge(self.ledger, request.account, size)
+
+    async def _run_and_expire(self, operation: Operation, run: Run | None, charge: budgets.Charge) -> None:
         try:
             await operation.perform(run)
             del run  # It may refer to a container, whose descriptors stay open while it does.
             self._delaying_shutdown.discard(operation)
             self.finished[operation.status] += 1
+            size = budgets.size_of(operation.render())
+            charge.add(size - charge.size)
             await trio.sleep(LISTED_SECONDS)
         finally:
+            charge.release()
             del self._known[operation.id]
         if operation.kind != "token":
-            self._keep_result(operation)
+            self._keep_result(operation, charge.account or "administrators", size)
 
-    def _keep_result(self, operation: Operation) -> None:
-        """Keep a finished operation readable by ID, and drop the oldest ones that exceed the budget."""
+    def _keep_result(self, operation: Operation, account: Hashable, size: int) -> None:
+        """Keep a finished operation readable by ID, and drop the account's oldest ones that exceed the budget."""
         operation.sockets = operation.caller = None  # Sockets hold unread messages.
-        size = len(repr(operation.render())) + _RESULT_OVERHEAD
-        self._results[operation.id] = operation, size
-        self._results_size += size
-        while self._results_size > RESULTS_BUDGET:
-            _, (_, freed) = self._results.popitem(last=False)
-            self._results_size -= freed
+        self._results[operation.id] = operation
+        kept = self._result_charges[account]
+        kept.append((operation.id, budgets.Charge(self._result_ledger, account, size)))
+        while self._result_ledger.is_full(account):
+            id, charge = kept.popleft()
+            charge.release()
+            del self._results[id]
 
     async def run_synchronous(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run the work of a synchronous request in the background, wait for it, and propagate its exception.
@@ -389,7 +405,7 @@ class Operations:
         Raises:
             NotFound: The ID is unknown, or the operation's result has been evicted.
         """
-        operation = self._results[id][0] if id in self._results else self._known.get(id)
+        operation = self._results.get(id) or self._known.get(id)
         if operation is None or (projects is not None and operation.project not in projects):
             raise not_found("Operation", id)
         return operation

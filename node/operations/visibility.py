@@ -46,4 +46,6 @@ def redact_event(message: dict[str, Any], author: str, caller: Caller) -> dict[s
     requestor: Mapping[str, str] = metadata.get("requestor", {})
     if requestor.get("username") == caller.certificate:
         return message
-    return message | {"metadata": {key: value for key, value in metadata.items() if key != "requestor"}}
+    # A command line may contain secrets, and is hidden in the operation too.
+    hidden = ("requestor", "context") if metadata["action"] == "instance-exec" else ("requestor",)
+    return message | {"metadata": {key: value for key, value in metadata.items() if key not in hidden}}

@@ -1,0 +1,169 @@
+"""Budgets: how many bytes a restricted client or a project can make the daemon keep (doc/projects.md, "Budgets").
+
+This module declares all budgets, and counts those for memory. What is stored is measured instead, so that no counter
+has to survive a crash: records in `projects/record_budget.py`, and logs in `instances/logs.py`.
+"""
+
+from collections import Counter
+from collections.abc import Hashable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from itertools import accumulate, islice, takewhile
+from typing import Any, NamedTuple, Self
+
+from lxdnode.node.errors import OverBudget
+
+
+@dataclass(frozen=True)
+class Budget:
+    """A bound on one kind of data.
+
+    Attributes:
+        subject: What is counted, for error messages.
+        limit: The bound in bytes. With `key`, it is the default of a restricted project.
+        overhead: Bytes that each item counts besides its content, so that their number is bounded too.
+        remedy: How a client frees some of the budget.
+        key: The project key that sets the limit, if there is one.
+    """
+
+    subject: str
+    limit: int
+    overhead: int
+    remedy: str = ""
+    key: str = ""
+
+
+CONNECTIONS = Budget("connections", 128 << 20, 64 << 10, "close some")
+REQUESTS = Budget("unfinished requests", 64 << 20, 64 << 10, "wait for their responses, and read them")
+OPERATIONS = Budget(
+    "operations and tokens", 16 << 20, 8 << 10, 'wait for them, or cancel some with "lxc operation delete"'
+)
+RESULTS = Budget("results of finished operations", 8 << 20, 2 << 10)
+EVENTS = Budget("queued events", 32 << 20, 64)
+RECORDS = Budget(
+    "database records",
+    32 << 20,
+    1 << 10,
+    "delete snapshots, profiles or other objects, or shorten their configuration",
+    "limits.database",
+)
+LOGS = Budget(
+    "logs and recorded output",
+    512 << 20,
+    4 << 10,
+    "delete recorded output with DELETE /1.0/instances/NAME/logs/FILE",
+    "limits.logs",
+)
+LOGGED_SIZE = 16 << 10
+"""Bytes of an error message in the daemon's log. A message may quote the client's input."""
+
+
+class Account(NamedTuple):
+    """The restricted clients that share their budgets.
+
+    Attributes:
+        projects: The projects that they may access. Rejected: the certificate, which a client can renew at will.
+        is_essential: The account for reading, deleting, starting and stopping, which must work when the other is full.
+    """
+
+    projects: frozenset[str]
+    is_essential: bool = False
+
+
+class Ledger:
+    """The use of one budget on this member, in bytes by account. The account None is never refused."""
+
+    def __init__(self, budget: Budget) -> None:
+        self.budget = budget
+        self.used = Counter[Hashable]()
+
+    def is_full(self, account: Hashable) -> bool:
+        """Return whether an account has used up the budget. Its last item may exceed it, so no item is too large."""
+        return account is not None and self.used[account] >= self.budget.limit
+
+    def check(self, account: Hashable) -> None:
+        """Raise OverBudget if an account has used up the budget."""
+        if self.is_full(account):
+            raise OverBudget(
+                f"The clients of your projects have used their {self.budget.limit >> 20} MiB for "
+                f"{self.budget.subject} on this member: {self.budget.remedy}, and try again"
+            )
+
+    def admit(self, account: Hashable) -> "Charge":
+        """Count a new item, or raise OverBudget."""
+        self.check(account)
+        return Charge(self, account)
+
+
+class Charge:
+    """What one item takes from a budget, until `release` or the end of a `with` block. `size` excludes the overhead."""
+
+    def __init__(self, ledger: Ledger, account: Hashable, size: int = 0) -> None:
+        self.account = account
+        self.size = size
+        self._ledger = ledger
+        self._is_released = False
+        ledger.used[account] += ledger.budget.overhead + size
+
+    def add(self, size: int) -> None:
+        """Count `size` more bytes, or fewer if it is negative, even if the budget is used up."""
+        if not self._is_released:
+            self.size += size
+            self._ledger.used[self.account] += size
+
+    def grow(self, size: int) -> None:
+        """Count `size` more bytes, or raise OverBudget."""
+        if not self._is_released:
+            self._ledger.check(self.account)
+        self.add(size)
+
+    def release(self) -> None:
+        """Stop counting the item. Later calls of any method have no effect."""
+        self.add(-self.size - self._ledger.budget.overhead)
+        self.size = 0
+        self._is_released = True
+        if not self._ledger.used[self.account]:
+            del self._ledger.used[self.account]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+request_charge: ContextVar[Charge | None] = ContextVar("request_charge", default=None)
+"""The charge of the request that the current task serves, or None unless a restricted client sent it."""
+
+
+def current_account() -> Hashable:
+    """Return the account of the request that the current task serves, or None unless a restricted client sent it."""
+    charge = request_charge.get()
+    return charge.account if charge else None
+
+
+def size_of(value: object) -> int:
+    """Estimate the bytes of a value in JSON. Unlike an encoder, this accepts any value."""
+    return len(ascii(value))
+
+
+_MIN_PART_SIZE = 1024
+_MAX_FIELDS = 32
+
+
+def abbreviate(value: Any, limit: int) -> Any:
+    """Cut the long strings, lists and maps of a JSON value, so that it has about `limit` bytes at most.
+
+    A value that fits is returned as it is. Short fields, such as the ID and the status of an operation, are kept.
+    """
+    limit = max(limit, _MIN_PART_SIZE)
+    if size_of(value) <= limit:
+        return value
+    if isinstance(value, str):
+        return value[: limit // (2 if value.isascii() and value.isprintable() else 10)] + "..."
+    if isinstance(value, list | tuple):
+        return value[: len(list(takewhile(limit.__ge__, accumulate(map(size_of, value)))))]
+    if isinstance(value, dict):
+        fields = islice(value.items(), _MAX_FIELDS)
+        return {abbreviate(key, 0): abbreviate(item, limit // len(value)) for key, item in fields}
+    return value
