@@ -46,6 +46,12 @@ async def confirm_forwarded(request: ApiRequest) -> None:
             raise Forbidden
 
 
+async def check_target_allowed(request: ApiRequest) -> None:
+    """Raise Forbidden if a restricted client chooses a member although its project does not allow that."""
+    if request.query.get("target") and not request.caller.is_admin:
+        restrictions.check_action(await request.view(), request.project, restrictions.TARGET)
+
+
 async def check_restricted(permission: Permission | None, request: ApiRequest) -> None:
     """Check that a restricted client may call a route. No error depends on whether a foreign project exists.
 

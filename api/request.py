@@ -24,7 +24,8 @@ from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
 from lxdnode.node.http.destinations import DestinationFilter
-from lxdnode.node.members.db import destination_filter, resolve_target
+from lxdnode.node.members.db import resolve_target
+from lxdnode.node.projects.addresses import destination_filter
 from lxdnode.node.projects.records import effective_project, get_project, with_project
 from lxdnode.node.services import Services
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -143,8 +144,7 @@ class Body:
         data = bytearray()
         with trio.move_on_after(BODY_TIMEOUT) as scope:
             async for chunk in self:
-                if charge := budgets.request_charge.get():
-                    charge.grow(len(chunk))
+                budgets.count_body(len(chunk))
                 data += chunk
                 if len(data) > limit:
                     raise TooLarge(f"The body has more than {limit} bytes")

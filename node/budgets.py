@@ -142,6 +142,12 @@ def current_account() -> Hashable:
     return charge.account if charge else None
 
 
+def count_body(size: int) -> None:
+    """Count `size` bytes of the current request's body that are kept in memory, or raise OverBudget."""
+    if charge := request_charge.get():
+        charge.grow(size)
+
+
 def size_of(value: object) -> int:
     """Estimate the bytes of a value in JSON. Unlike an encoder, this accepts any value."""
     return len(ascii(value))

@@ -19,6 +19,7 @@ from lxdnode.api.types.images import AliasName, Image, ImageExportPost, ImagePut
 from lxdnode.api.types.images import Source as Asked
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures, number
+from lxdnode.node import budgets
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
@@ -116,8 +117,10 @@ async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Ope
 
 
 async def _read_json_body(first: bytes, chunks: AsyncIterator[bytes]) -> bytes:
+    budgets.count_body(len(first))
     body = bytearray(first)
     async for chunk in chunks:
+        budgets.count_body(len(chunk))
         body += chunk
         if len(body) > JSON_LIMIT:
             raise TooLarge(f"The body has more than {JSON_LIMIT} bytes")

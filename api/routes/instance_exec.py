@@ -1,6 +1,7 @@
 """The /1.0/instances/NAME/exec and /logs endpoints."""
 
 import re
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -9,11 +10,12 @@ from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, operation, raw, sync
+from lxdnode.api.responses import FileBody, empty, operation, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.instances import ExecPost
 from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.images.http_bodies import open_with_size
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
@@ -83,7 +85,8 @@ async def show_log(request: ApiRequest) -> Response:
     container = await find_local_container(request)
     path = _log(request, container)
     try:
-        return raw(await path.read_bytes(), {"Content-Disposition": f"inline;filename={path.name}"})
+        file, size = await open_with_size(Path(path))
+        return raw(FileBody(file, 0, size), {"Content-Disposition": f"inline;filename={path.name}"}, size)
     except FileNotFoundError:
         raise NotFound(f"Log {path.name} of container {container.name}: no such file or directory") from None
 

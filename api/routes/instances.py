@@ -11,7 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
-from lxdnode.api.permissions import Permission, limit_upload, max_backup_size
+from lxdnode.api.permissions import Permission, check_target_allowed, limit_upload, max_backup_size
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
 from lxdnode.api.route import ApiBlueprint
@@ -40,7 +40,6 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
@@ -131,7 +130,7 @@ async def create_container(request: ApiRequest) -> Response:
     By default, a copy is created on the member that has its source. With `source.refresh`, an existing
     container of that name is updated from the source.
     """
-    await _check_target_allowed(request)
+    await check_target_allowed(request)
     if request.headers.get("content-type", "") == BACKUP:
         return await _import(request)
     body = await request.json(ContainersPost)
@@ -217,12 +216,6 @@ async def rebuild_container(request: ApiRequest) -> Response:
         await parts.containers.refreshes.rebuild(container.id, origin, requestor)
 
     return start_operation(request, "Rebuilding instance", container.name, rebuild, deferred_cancel=True)
-
-
-async def _check_target_allowed(request: ApiRequest) -> None:
-    """Raise Forbidden if a restricted client chooses a member although its project does not allow that."""
-    if request.query.get("target") and not request.caller.is_admin:
-        restrictions.check_action(await request.view(), request.project, restrictions.TARGET)
 
 
 def _resolve_target(request: ApiRequest, view: View, workload: placement.Workload) -> int:
@@ -372,7 +365,7 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
 @blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.PROJECT, target=True, body=ContainerPost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
-    await _check_target_allowed(request)
+    await check_target_allowed(request)
     body = await request.json(ContainerPost)
     request.require_project(body.project)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))

@@ -3,6 +3,9 @@
 They ignore `?project`, so that a client can switch away from a current project that has been deleted.
 """
 
+from contextlib import suppress
+
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
@@ -10,9 +13,13 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectResource, ProjectsPost, ProjectState
+from lxdnode.node import budgets
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import logs
+from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import db as project_db
-from lxdnode.node.projects import limits
+from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
 from lxdnode.node.store.tables import Tx, View
@@ -148,7 +155,29 @@ async def show_project_state(request: ApiRequest) -> Response:
         )
         for limit, usage in limits.usage(view, record.name).items()
     }
+    if (limit := record_budget.limit_of(view, record.name, budgets.RECORDS)) is not None:
+        resources["database"] = ProjectResource(limit, record_budget.usage(view, record.name))
+    if (limit := record_budget.limit_of(view, record.name, budgets.LOGS)) is not None:
+        resources["logs"] = ProjectResource(limit, await _log_usage(request, view, record.name))
     return sync(ProjectState(resources))
+
+
+async def _log_usage(request: ApiRequest, view: View, name: str) -> int:
+    """Return the bytes of a project's logs on the reachable member that has most. Another member gets only ours."""
+    node = request.node
+    sizes = [await trio.to_thread.run_sync(logs.usage, node.directory, view, name)]
+
+    async def ask(member: int) -> None:
+        with suppress(NodeError, KeyError):  # An older member does not report logs.
+            response = await node.peers.query(member, f"{_url(name)}/state")
+            sizes.append(response.metadata()["resources"]["logs"]["Usage"])
+
+    if request.caller.member is None:
+        hosts = {container.member for _id, container in view.in_project(CONTAINERS, name)}
+        async with trio.open_nursery() as nursery:
+            for member in hosts & node.members.reachable() - {node.member}:
+                nursery.start_soon(ask, member)
+    return max(sizes)
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:

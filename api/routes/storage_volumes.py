@@ -1,5 +1,6 @@
 """The /1.0/storage-pools/POOL/volumes endpoints (API extension `storage`)."""
 
+from collections.abc import Collection
 from functools import partial
 from urllib.parse import quote
 
@@ -8,7 +9,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
-from lxdnode.api.permissions import Permission, limit_upload, max_backup_size
+from lxdnode.api.permissions import Permission, check_target_allowed, limit_upload, max_backup_size
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -28,12 +29,14 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, NotImplementedHere, not_found
 from lxdnode.node.images import db as image_db
+from lxdnode.node.instances import placement
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.root_volume import root_size
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
 from lxdnode.node.storage import snapshots_db, volume_backups_db, volumes_db
 from lxdnode.node.storage.records import POOLS, Pool, to_driver_volume, volume_prefix
@@ -130,8 +133,7 @@ async def create_volume(request: ApiRequest) -> Response:
     view = await request.view()
     pool = request.arguments["pool"]
     view.get_by_name(POOLS, pool)
-    member = request.target(view)
-    if member not in (None, request.node.member):
+    if (member := await _choose_member(request, view, body.source)) != request.node.member:
         return forward(request, member)
     volumes_db.check_new(request.arguments.get("type", body.type), body.name)
     fresh = _new_record(body, request.project_for(VOLUMES_FEATURE), request.node.member)
@@ -151,11 +153,35 @@ async def create_volume(request: ApiRequest) -> Response:
     return receive_volume(request, body.source, target)
 
 
+async def _choose_member(request: ApiRequest, view: View, source: VolumeSource | None = None) -> int:
+    """Return the ID of the member for a new volume: the target, or else this member if the project may use it.
+
+    A copy is made where its source is. Naming that member chooses nothing, so it is always allowed.
+
+    Raises:
+        Forbidden: The client may not choose a member.
+    """
+    holders: Collection[int] = ()
+    if source and source.name and source.type != "migration":
+        pool_id = view.find(POOLS.kind, source.pool or request.arguments["pool"]) or ""
+        owner = request.project_for(VOLUMES_FEATURE, source.project)
+        holders = volumes_db.ids_by_member(view, pool_id, owner, source.name.partition("/")[0])
+    if (target := request.target(view)) is not None:
+        if target not in holders:
+            await check_target_allowed(request)
+        return target
+    project = request.project_for(VOLUMES_FEATURE)
+    if not restrictions.outside_groups(view, project, request.node.member):
+        return request.node.member
+    candidates = holders or request.node.members.reachable()
+    return min((one for one in candidates if placement.accepts(view, project, one)), default=request.node.member)
+
+
 async def _import(request: ApiRequest) -> Response:
     """Create a custom volume from an uploaded backup tarball. X-LXD-name overrides the backup's name."""
     view, pool, requestor = await request.view(), request.arguments["pool"], request.caller.author
     view.get_by_name(POOLS, pool)
-    if (member := request.target(view)) not in (None, request.node.member):
+    if (member := await _choose_member(request, view)) != request.node.member:
         return forward(request, member)
     backups, project = request.services.storage.backups, request.project_for(VOLUMES_FEATURE)
     upload = limit_upload(request, request.stream())

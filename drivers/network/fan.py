@@ -50,10 +50,14 @@ def is_fan(config: Mapping[str, str]) -> bool:
     return config.get("bridge.mode") == "fan"
 
 
+def overlay_of(config: Mapping[str, str]) -> IPv4Network:
+    """Return the subnet of a fan's containers on all hosts, or raise `ValueError`."""
+    return IPv4Network(config.get("fan.overlay_subnet") or "240.0.0.0/8")
+
+
 def from_config(config: Mapping[str, str]) -> Fan:
     """Build a `Fan` from a network configuration with a resolved underlay, or raise `ValueError`."""
-    overlay = config.get("fan.overlay_subnet") or "240.0.0.0/8"
-    return Fan(IPv4Network(overlay), IPv4Network(config.get("fan.underlay_subnet", "")))
+    return Fan(overlay_of(config), IPv4Network(config.get("fan.underlay_subnet", "")))
 
 
 def to_standard_config(config: Mapping[str, str], host: IPv4Address, mtu: int) -> dict[str, str]:

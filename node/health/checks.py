@@ -47,6 +47,7 @@ CHECKS: dict[str, Check] = {
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,
     "project-limits": _in_thread(project_checks.check_limits),
+    "project-budgets": _in_thread(project_checks.check_budgets),
     "networks": resource_checks.check_networks,
     "lxcfs": _in_thread(host_checks.check_lxcfs),
     "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),

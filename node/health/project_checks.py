@@ -1,15 +1,20 @@
 """Health check of the project limits that this member has to enforce."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
-from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.node import budgets
 from lxdnode.node.health.findings import Context, Finding
+from lxdnode.node.instances import logs
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.projects import limits
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, container_url
+from lxdnode.node.projects import limits, record_budget
+from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, container_url, project_names
 from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
+from lxdnode.node.store.tables import View
 
 
 def check_limits(context: Context) -> Iterator[Finding]:
@@ -55,3 +60,24 @@ def _unenforced_sizes(context: Context, pool_id: str, pool: str) -> Iterator[Fin
             f"{pool}: {name}",
             f"/1.0/storage-pools/{pool}",
         )
+
+
+def check_budgets(context: Context) -> Iterator[Finding]:
+    """Check for projects whose records, or whose logs on this member, are near their limit."""
+    meters: dict[budgets.Budget, Callable[[View, str], int]] = {
+        budgets.RECORDS: record_budget.usage,
+        budgets.LOGS: partial(logs.usage, context.directory),
+    }
+    for name in project_names(context.view):
+        for budget, usage in meters.items():
+            limit = record_budget.limit_of(context.view, name, budget)
+            if limit is not None and (used := usage(context.view, name)) > limit * WARN_THRESHOLD:
+                yield Finding(
+                    "Project is near its budget",
+                    "moderate",
+                    f'Project "{name}" has used {format_size(used)} of {format_size(limit)} for {budget.subject}',
+                    f"Run: lxc project set {name} {budget.key}=SIZE, or {budget.remedy}",
+                    f"{name}: {budget.key}",
+                    f"/1.0/projects/{name}",
+                    cluster_wide=budget is budgets.RECORDS,
+                )

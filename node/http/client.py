@@ -4,7 +4,7 @@ import re
 import ssl
 from base64 import b64encode
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from importlib import import_module
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
@@ -80,17 +80,20 @@ async def connect_tls(
 
 
 async def _connect_tcp(host: str, port: int, destinations: DestinationFilter | None = None) -> trio.SocketStream:
-    if destinations is not None:
-        await destinations.check(host)
-    stream = await trio.open_tcp_stream(host, port)
-    if destinations is not None:
-        try:
-            await destinations.check(stream.socket.getpeername()[0])  # The name may have resolved differently now.
-        except BaseException:
-            await trio.aclose_forcefully(stream)
-            raise
+    # Connect to the checked addresses, because the name could resolve differently a second time.
+    stream = await _connect_first([host] if destinations is None else await destinations.check(host), port)
     enable_tcp_keepalive(stream.socket)
     return stream
+
+
+async def _connect_first(hosts: list[str], port: int) -> trio.SocketStream:
+    """Connect to the first of a server's addresses that accepts, or raise OSError."""
+    if not hosts:
+        raise OSError("Name or service not known")
+    for host in hosts[:-1]:
+        with suppress(OSError), trio.move_on_after(_CONNECT_TIMEOUT / 2 / len(hosts)):
+            return await trio.open_tcp_stream(host, port)
+    return await trio.open_tcp_stream(hosts[-1], port)
 
 
 async def _start_tls(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[RecordLimitedStream]:

@@ -38,7 +38,8 @@ class HttpResponse:
         try:
             return msgspec.json.decode(self.body or b"null", type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise NodeError(f"unexpected response with status {self.status}: {self.body[:200]!r} ({error})") from None
+            # Do not quote the body: the client may have named a server that it cannot read itself.
+            raise NodeError(f"unexpected response with status {self.status}: {error}") from None
 
     def metadata(self) -> Any:
         """Return the `metadata` field of an LXD API response.

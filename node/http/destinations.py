@@ -1,4 +1,4 @@
-"""Keep the connections that the daemon makes for a restricted client away from the cluster's own hosts.
+"""Keep the connections that the daemon makes for a restricted client away from the cluster's hosts and containers.
 
 Services on those addresses often trust whoever can reach them, such as a cloud's metadata server on 169.254.169.254.
 """
@@ -15,28 +15,39 @@ import trio
 from lxdnode.node.errors import Forbidden
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
+_MAX_ADDRESSES = 32
+"""Addresses of one name that are checked and used. A hostile name server can return thousands."""
 
 
 @dataclass(frozen=True)
 class DestinationFilter:
-    """Refuses loopback, link-local and multicast addresses, those of this host, and those of `member_hosts`."""
+    """Refuses loopback, link-local and multicast addresses, those of this host and of `member_hosts`, and `subnets`."""
 
     member_hosts: frozenset[str]
+    subnets: frozenset[Subnet] = frozenset()
 
-    async def check(self, host: str) -> None:
-        """Check all addresses of a host name or IP address. A name that cannot be resolved has none.
+    async def check(self, host: str) -> list[str]:
+        """Check and return all addresses of a host name or IP address. A name that cannot be resolved has none.
 
         Raises:
             Forbidden: One of the addresses is refused.
         """
-        internal = await trio.to_thread.run_sync(_local_addresses) | await _resolve(self.member_hosts)
-        for address in await _resolve([host]):
+        internal = await trio.to_thread.run_sync(_local_addresses) | set(await _resolve(self.member_hosts))
+        addresses = (await _resolve([host]))[:_MAX_ADDRESSES]
+        for address in addresses:
             is_special = address.is_loopback or address.is_link_local or address.is_multicast or address.is_unspecified
             if is_special or address in internal:
                 raise Forbidden(
                     f"Cannot connect to {host} for a restricted client: it is a loopback, link-local or cluster member "
                     "address. To copy within the cluster, use --mode relay"
                 )
+            if any(address in subnet for subnet in self.subnets):
+                raise Forbidden(
+                    f"Cannot connect to {host} for a restricted client: the address leads to this cluster's "
+                    "containers. Use a server outside the cluster, or upload the data"
+                )
+        return list(map(str, addresses))
 
 
 def _parse(text: str) -> _Address:
@@ -49,10 +60,10 @@ def _local_addresses() -> set[_Address]:
     return {_parse(entry.address) for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6)}
 
 
-async def _resolve(hosts: Iterable[str]) -> set[_Address]:
-    addresses: set[_Address] = set()
+async def _resolve(hosts: Iterable[str]) -> list[_Address]:
+    addresses: list[_Address] = []
     for host in hosts:
         with suppress(socket.gaierror, UnicodeError):
             results = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            addresses.update(_parse(str(result[4][0])) for result in results)
+            addresses.extend(_parse(str(result[4][0])) for result in results)
     return addresses

@@ -20,7 +20,7 @@ from lxdnode.node.images.remotes.base import FoundImage, ImageServer, is_fingerp
 from lxdnode.node.images.remotes.lxd import LxdServer
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
-from lxdnode.node.members.db import destination_filter
+from lxdnode.node.projects.addresses import destination_filter
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 

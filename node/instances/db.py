@@ -157,6 +157,7 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
             tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
         )
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
+    volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
     volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
     pool = validation.root_disk_pool(devices)
@@ -251,7 +252,9 @@ def update(
         tx, old.project, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
     validation.check_root_disk(old.container, expanded_devices)
-    if not is_restored:
+    if is_restored:
+        volatile_keys = volatile.without_foreign_macs(tx.peek, old.project, volatile_keys)
+    else:
         validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
         validation.check_addresses(tx, old.container.member, expanded_devices, old.devices)
@@ -296,6 +299,7 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
     old = _get(tx, id)
     config = {key: value for key, value in old.config.items() if not key.startswith("image.")}
     config |= without_empty(volatile.split(image_keys)[0])
+    tx.is_mandatory = True
     put(tx, id, old, msgspec.structs.replace(old, config=config, architecture=architecture or old.architecture))
     transition(tx, id, STOPPED, apply_template="create", base_image=image_keys.get("volatile.base_image"))
     status = tx.get(STATUS, id) or Status()

@@ -117,7 +117,7 @@ class Lifecycle:
                 )
         self.root_volumes.clear_intent(id)
         if kept := [str(setting) for setting in unsupported_keys.find(container.config, container.devices)]:
-            logger.warning("container was created with unsupported keys", container=wanted.name, keys=kept)
+            logger.warning("container was created with unsupported keys", container=container.qualified_name, keys=kept)
         if isinstance(origin, ImageSource):
             self.runner.start_task(self._record_use, origin.project, origin.fingerprint)
 

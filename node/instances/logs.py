@@ -1,4 +1,4 @@
-"""Expire old container logs.
+"""Expire old container logs, and enforce a project's `limits.logs`.
 
 Only files in the per-container log directories are removed.
 """
@@ -7,15 +7,21 @@ import os
 import shutil
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
 import trio
 
 from lxdnode.drivers.linux import large_files
+from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.running.handle import ContainerPaths
+from lxdnode.node.projects import record_budget
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import NAMES, View, names_group
 
 logger = structlog.get_logger(__name__)
 
@@ -41,6 +47,41 @@ def check_dedicated_directory(logs: Path) -> None:
                 f"{logs} is a symlink, and other users can access {directory}. "
                 "Point the symlink at a dedicated directory"
             )
+
+
+def usage(directory: Path, view: View, project: str) -> int:
+    """Return the bytes that the logs of a project's containers count in a state directory. This call blocks."""
+    total = 0
+    for name in view.raw_records(NAMES.name, names_group(CONTAINERS.kind, project)):
+        for file in ContainerPaths(directory, qualify(project, name)).logs.glob("*"):
+            with suppress(FileNotFoundError):
+                total += LOGS.overhead + file.lstat().st_size
+    return total
+
+
+class LogBudget:
+    """Admits recorded output within each project's `limits.logs` on this member."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._used: dict[str, int] = {}
+        """By project, the bytes at the last measurement plus those admitted since."""
+
+    async def admit(self, project: str, size: int, *, measure: bool = False) -> None:
+        """Count `size` bytes that are about to be written, or raise Forbidden.
+
+        Args:
+            measure: Measure the files even if the estimate is below the limit, because liblxc writes logs too.
+        """
+        view = self._node.store.view()
+        if (limit := record_budget.limit_of(view, project, LOGS)) is None:
+            return
+        async with self._node.locks.hold_briefly(f"logs:{project}"):
+            if measure or self._used.get(project, limit) + size > limit:
+                self._used[project] = await trio.to_thread.run_sync(usage, self._node.directory, view, project)
+            if (needed := self._used[project] + size) > limit:
+                raise record_budget.exceeded(project, LOGS, limit, needed)
+            self._used[project] = needed
 
 
 async def expire_periodically(node: Node) -> None:

@@ -232,7 +232,7 @@ def check_target(view: View, project: str, number: int) -> int:
 
 def check_project(view: View, project: str, number: int) -> None:
     """Raise Forbidden if the member with ID `number` is outside a project's cluster groups."""
-    if reason := _outside_project(view, project, number):
+    if reason := restrictions.outside_groups(view, project, number):
         raise Forbidden(f"Project isn't allowed to use this cluster member: {member_db.name_of(view, number)} {reason}")
 
 
@@ -257,14 +257,7 @@ def _closed(view: View, project: str, number: int) -> str:
     settings = settings_of(view, number)
     if settings.is_witness:
         return "is a witness"
-    return EVACUATED if settings.evacuated else _outside_project(view, project, number)
-
-
-def _outside_project(view: View, project: str, number: int) -> str:
-    allowed = restrictions.allowed_cluster_groups(view, project)
-    if allowed and member_db.is_clustered(view) and set(allowed).isdisjoint(settings_of(view, number).groups):
-        return f"is in none of the project's {restrictions.CLUSTER_GROUPS} ({', '.join(allowed)})"
-    return ""
+    return EVACUATED if settings.evacuated else restrictions.outside_groups(view, project, number)
 
 
 def unsuitable(view: View, member: Member, workload: Workload) -> str:

@@ -61,6 +61,7 @@ class Renames:
         await write(
             partial(name_reservations.reserve, id=id, name=new), undo=Rollback()
         )  # The client waits for the outcome.
+        await self._root_volumes.remove_stale_logs(new)
         check_name_unused(self._node.local_state, id, pool, new)
         async with Rollback() as undo:
             if project != instance.project:

@@ -92,8 +92,7 @@ class RootVolumes:
         self._node.local_state.put(
             VOLUMES, instance.id, VolumeIntent("create", container.pool, instance.qualified_name, snapshots=snapshots)
         )
-        if (paths := self._runner.paths(instance.qualified_name)).logs.exists():
-            await trio.to_thread.run_sync(paths.remove_logs)
+        await self.remove_stale_logs(instance.qualified_name)
         async with Rollback() as undo:
             undo.add("delete the intent record", self.clear_intent, instance.id)
             undo.add(f"remove {volume}", self.remove, container, snapshots)
@@ -105,6 +104,11 @@ class RootVolumes:
                 await self.apply_quota(instance)
                 await self.check_fits(instance)
         return created_snapshots
+
+    async def remove_stale_logs(self, name: str) -> None:
+        """Remove the logs under a qualified name, before a container gets that name on this member."""
+        if (paths := self._runner.paths(name)).logs.exists():
+            await trio.to_thread.run_sync(paths.remove_logs)
 
     async def _fill(self, instance: Expanded, origin: ContainerSource) -> None:
         storage, pool, name, size = self._storage, instance.container.pool, instance.qualified_name, root_size(instance)
@@ -211,7 +215,7 @@ class RootVolumes:
             await driver.set_quota(root_volume(container), parse_size(size) or parse_size(default))
 
     async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
-        """Delete a container's local data and the named snapshots. Its logs are kept until they expire."""
+        """Delete a container's local data and the named snapshots."""
         await self._storage.delete_container(container.pool, container.qualified_name, snapshots)
         await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.qualified_name)
 

@@ -10,7 +10,8 @@ from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.store.tables import CLAIMS, Tx
+from lxdnode.node.projects.addresses import are_separated
+from lxdnode.node.store.tables import CLAIMS, Tx, View
 
 PREFIX = "volatile."
 UUID = "volatile.uuid"
@@ -34,6 +35,20 @@ def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
     """Drop the ID maps in use from a creation request. The source determines the on-disk map, and a start the other."""
     dropped = ("volatile.last_state.idmap", "volatile.idmap.current")
     return {key: value for key, value in config.items() if key not in dropped}
+
+
+def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> dict[str, str]:
+    """Drop the MAC addresses that a container may not share with another project, so that it gets new ones.
+
+    A backup could otherwise not be imported, nor a copied snapshot restored, while its original exists.
+    """
+
+    def is_foreign(address: str) -> bool:
+        claim = view.get(CLAIMS, address, MACS)
+        holder = view.get(CONTAINERS, claim.owner.partition(":")[2]) if claim else None
+        return holder is not None and are_separated(view, project, holder.project)
+
+    return {key: value for key, value in volatile.items() if not (key.endswith(".hwaddr") and is_foreign(value))}
 
 
 def merge_update(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
@@ -172,6 +187,7 @@ def _generate_mac(tx: Tx) -> str:
     while True:
         address = "00:16:3e:" + secrets.token_bytes(3).hex(":")
         if tx.get(CLAIMS, address, MACS) is None:
+            tx.generated.add(address)
             return address
 
 

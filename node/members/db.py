@@ -8,7 +8,6 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, not_found
-from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.members.records import (
     CLUSTER,
     CLUSTERS,
@@ -445,9 +444,3 @@ def _get_member(tx: Tx, number: int) -> Member:
     if member is None or member.phase == "removed":
         raise NotFound(f"member {number} is not in the cluster")
     return member
-
-
-def destination_filter(view: View) -> DestinationFilter:
-    """Return the filter that keeps the connections made for restricted clients away from the cluster's members."""
-    addresses = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
-    return DestinationFilter(frozenset(filter(None, addresses)))

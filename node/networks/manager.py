@@ -35,7 +35,8 @@ from lxdnode.node.networks.fan_names import FanNames
 from lxdnode.node.networks.records import FAN_LEASES, FORWARDS, NETWORKS, NOUN, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import qualify, split_qualified, with_project
+from lxdnode.node.projects.records import PROJECTS, qualify, split_qualified, with_project
+from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced
@@ -79,6 +80,7 @@ class Networks(ResourceReconciler[Network]):
         before = self._running.pop(record.name, None)
         async with self._dnsmasq_lock:  # Otherwise the static lease writer could also start its dnsmasq.
             hosts = (await self._static_leases.by_network(self._node.log, self.held_addresses())).get(record.name, [])
+            hosts = await self._without_foreign_leases(bridge, hosts)
             await bridge.start(hosts)
             self._running[record.name], self._hosts[record.name] = bridge, hosts
         with suppress(DriverError):  # The repair task detects and logs a firewall that is still closed.
@@ -169,6 +171,7 @@ class Networks(ResourceReconciler[Network]):
             if hosts == before:
                 continue
             try:
+                hosts = await self._without_foreign_leases(bridge, hosts)
                 await trio.to_thread.run_sync(bridge.write_hosts, hosts, before)
                 removed = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
                 if stale := removed | self._displaced(bridge, hosts):
@@ -178,6 +181,36 @@ class Networks(ResourceReconciler[Network]):
             else:
                 self._hosts[name] = hosts
                 self.fan_names.request_update()
+
+    async def _without_foreign_leases(self, bridge: Bridge, hosts: list[StaticLease]) -> list[StaticLease]:
+        """Drop the static addresses with which a restricted project would take a lease from another project."""
+        view = self._node.store.view()
+        restricted = {project.name for _id, project in view.all(PROJECTS) if is_restricted(project)}
+        if not restricted or not any(host.ipv4 or host.ipv6 for host in hosts):
+            return hosts
+        projects = {host.hwaddr: split_qualified(host.name)[0] for host in hosts}
+        server = await trio.to_thread.run_sync(bridge.dhcp_server)
+        holders = {lease.address: projects[lease.hwaddr] for lease in server.leases if lease.hwaddr in projects}
+
+        def allowed(host: StaticLease) -> StaticLease:
+            own = projects[host.hwaddr]
+            ipv4, ipv6 = (address if holders.get(address, own) == own else "" for address in (host.ipv4, host.ipv6))
+            return replace(host, ipv4=ipv4, ipv6=ipv6)
+
+        return [allowed(host) if projects[host.hwaddr] in restricted else host async for host in Sliced(hosts)]
+
+    async def check_not_leased(self, container: Expanded) -> None:
+        """Raise DriverError if a restricted project's container has a static address that another project leases."""
+        for nic in used_by.nics_of(container):
+            host = used_by.host_of(nic)
+            if host and (host.ipv4 or host.ipv6) and (bridge := self._running.get(nic.parent)):
+                *_, allowed = await self._without_foreign_leases(bridge, [*self._hosts.get(nic.parent, []), host])
+                if allowed != host:
+                    address = host.ipv4 if allowed.ipv4 != host.ipv4 else host.ipv6
+                    raise DriverError(
+                        f'Failed start validation for device "{nic.device}": IP address "{address}" is leased to a '
+                        "container in another project. Choose another address"
+                    )
 
     def _displaced(self, bridge: Bridge, hosts: list[StaticLease]) -> set[str]:
         """Return the MAC addresses of stopped containers whose lease is for another container's static address.

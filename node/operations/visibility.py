@@ -22,7 +22,10 @@ def redact_operation(operation: dict[str, Any], author: str, caller: Caller) -> 
     metadata = operation["metadata"] if operation["class"] == "task" else None
     resources = operation["resources"]
     return operation | {
-        "err": _SECRET_PARAMETER.sub("secret=(hidden)", operation["err"]),
+        **{
+            key: _SECRET_PARAMETER.sub("secret=(hidden)", operation[key])
+            for key in operation.keys() & {"err", "remedy"}
+        },
         "metadata": metadata and {key: value for key, value in metadata.items() if key != "secret"},
         "resources": resources and {kind: caller.visible_urls(urls) for kind, urls in resources.items()},
     }

@@ -14,7 +14,7 @@ from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, expand, overlay
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import limits, restrictions
+from lxdnode.node.projects import addresses, limits, record_budget, restrictions
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
@@ -44,6 +44,9 @@ def check_transaction(tx: Tx) -> None:
         Invalid: A project's new limits or restrictions conflict with its contents.
     """
     _Admission(tx).check()
+    if not tx.is_mandatory:
+        addresses.check_transaction(tx)
+        record_budget.check_transaction(tx)
 
 
 def has_policy(view: View, name: str) -> bool:
@@ -156,6 +159,9 @@ class _Admission:
     def _check_volume(self, pool_id: str, id: str) -> None:
         old, new = self._before.get(VOLUMES, id, pool_id), self._tx.get(VOLUMES, id, pool_id)
         if new and new.kind == "custom" and (project := self._governed(new.project)):
+            is_reserved = old is None and new.phase == "pending"  # An orphaned volume is adopted where it is.
+            if is_reserved and (reason := restrictions.outside_groups(self._tx, project.name, new.member)):
+                raise Forbidden(f'Cannot create custom volume "{new.name}": its cluster member {reason}')
             self._restrict_volume(
                 project, f'custom volume "{new.name}"', pool_id, old.config if old else {}, new.config
             )

@@ -9,6 +9,7 @@ import msgspec
 
 from lxdnode.drivers.config import InvalidKey, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import CONTAINERS
@@ -72,6 +73,7 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
         name=name, description=description, config=dict.fromkeys(FEATURES, "true") | without_empty(config)
     )
     _check_config(project)
+    _check_budgets(tx, project)
     _check_cluster_groups(tx, project)
     _check_pool_keys(tx, project.config)
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
@@ -95,6 +97,7 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
         features = {key: value for key, value in old.config.items() if key in (*FEATURES, NETWORKS_FEATURE)}
         new = msgspec.structs.replace(new, config=features | new.config)
     _check_config(new)
+    _check_budgets(tx, new)
     if new == old:
         return
     _check_cluster_groups(tx, new)
@@ -173,6 +176,11 @@ def _check_config(project: Project) -> None:
         raise Invalid(str(error)) from None
     if project.has(NETWORKS_FEATURE) and project.name != DEFAULT_PROJECT:
         raise Invalid(f'"{NETWORKS_FEATURE}" is not supported: all projects use the networks of the default project')
+
+
+def _check_budgets(tx: Tx, project: Project) -> None:
+    if project.config.keys() & {budgets.RECORDS.key, budgets.LOGS.key}:
+        require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Project limits for records and logs")
 
 
 def _check_cluster_groups(tx: Tx, project: Project) -> None:

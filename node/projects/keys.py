@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 
 from lxdnode.drivers.config import Key, Table, boolean, one_of, only_for, size, split_list, uint32
+from lxdnode.node.budgets import LOGS, RECORDS
 from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.settings.keys import SERVER_KEYS
 
@@ -84,6 +85,15 @@ PROJECT_KEYS = Table(
         ),
         Key("limits.instances", uint32, extension="projects_limits_instances", doc="Maximum number of instances"),
         Key("limits.memory", size, extension="projects_limits", doc="Maximum sum of the containers' `limits.memory`"),
+        *(
+            Key(
+                budget.key,
+                size,
+                doc=f"Maximum size of the {budget.subject} on a member. "
+                f"{budget.limit >> 20}MiB if unset in a restricted project",
+            )
+            for budget in (RECORDS, LOGS)
+        ),
         Key("limits.networks", uint32, doc="Maximum number of networks. Only the default project has networks"),
         Key(
             "limits.processes",
@@ -97,11 +107,11 @@ PROJECT_KEYS = Table(
         Key(
             "restricted.cluster.groups",
             extension="clustering_groups",
-            doc="Comma-separated cluster groups on whose members containers may be placed; if unset, all",
+            doc="Comma-separated cluster groups on whose members containers and volumes may be placed; if unset, all",
         ),
         _restriction(
             "cluster.target",
-            "Choosing a container's cluster member. Administrators always can",
+            "Choosing the cluster member of a container or volume. Administrators always can",
             extension="projects_restricted_cluster_target",
         ),
         _restriction(

@@ -16,6 +16,8 @@ from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
 from lxdnode.drivers.storage.keys import without_unsafe_options
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.members.db import is_clustered
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.records import NETWORKS, find_network
 from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges
 from lxdnode.node.projects.records import Project, find_project
@@ -82,6 +84,14 @@ def allowed_cluster_groups(view: View, name: str) -> list[str]:
     """Return the cluster groups to which the project `name` is confined, or [] if it may use every member."""
     project = find_project(view, name)
     return split_list(project.config.get(CLUSTER_GROUPS, "")) if project and is_restricted(project) else []
+
+
+def outside_groups(view: View, name: str, member: int) -> str:
+    """Return why the project `name` may not use a member, as the rest of a sentence about it, or "" if it may."""
+    allowed = allowed_cluster_groups(view, name)
+    if allowed and is_clustered(view) and set(allowed).isdisjoint(settings_of(view, member).groups):
+        return f"is in none of the project's {CLUSTER_GROUPS} ({', '.join(allowed)})"
+    return ""
 
 
 def check_action(view: View, name: str, restriction: str) -> None:

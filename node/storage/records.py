@@ -136,13 +136,18 @@ def name_index(pool: str, volume: Volume) -> str:
 
 def custom_volumes(view: View, project: str) -> Iterator[tuple[Pool, Volume]]:
     """Yield (pool, volume) for a project's custom volumes in any phase. Other projects are not scanned."""
-    members = [int(id) for id in view.raw_records(MEMBERS.name, "")]
     for pool_id, pool in view.all(POOLS):
-        groups = (names_group(name_index(pool_id, Volume(name="", member=member)), project) for member in members)
-        # A volume has two names while it is being renamed.
-        for id in sorted({entry.id for group in groups for _name, entry in view.all(NAMES, group)}):
+        for id in custom_volume_ids(view, pool_id, project):
             if (volume := view.get(VOLUMES, id, pool_id)) is not None:
                 yield pool, volume
+
+
+def custom_volume_ids(view: View, pool_id: str, project: str) -> list[str]:
+    """Return the sorted IDs of a project's custom volumes in one pool."""
+    members = map(int, view.raw_records(MEMBERS.name, ""))
+    groups = (names_group(name_index(pool_id, Volume(name="", member=member)), project) for member in members)
+    # A volume has two names while it is being renamed.
+    return sorted({entry.id for group in groups for _name, entry in view.all(NAMES, group)})
 
 
 def custom_volume_url(view: View, pool: Pool, volume: Volume) -> str:

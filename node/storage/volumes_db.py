@@ -279,6 +279,7 @@ def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
     """Record the ID map by which a volume's files are shifted on disk."""
     pool, volume = locate(tx, id)
     config = volume.config | dict.fromkeys(keys.IDMAP_KEYS, disk_map)
+    tx.is_mandatory = True
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, config=config), str(tx.find(KIND, pool)))
 
 

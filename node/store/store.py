@@ -173,10 +173,15 @@ class Store:
         Raises:
             Unavailable: This server is no longer part of the cluster.
         """
+
+        def mandatory(tx: Tx) -> T:
+            tx.is_mandatory = True
+            return func(tx)
+
         last_error = ""
         while True:
             try:
-                return await self.transact(func, requestor=requestor, request=request, undo=Rollback())
+                return await self.transact(mandatory, requestor=requestor, request=request, undo=Rollback())
             except Unavailable as error:
                 if self.exclusion_reason:
                     raise

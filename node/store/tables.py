@@ -257,6 +257,10 @@ class Tx(View):
         super().__init__(state, on_read)
         self.peek = View(state, on_read)
         self.level = state.level
+        self.is_mandatory = False
+        """Whether this records what has happened on a host, so that budgets and address checks must not refuse it."""
+        self.generated: set[str] = set()
+        """The MAC addresses that this transaction has chosen at random. They need no search for conflicts."""
         self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}
         self._writes: dict[tuple[str, str, str], bytes | None] = {}
         # The same writes, indexed by group: a recovery makes very many.

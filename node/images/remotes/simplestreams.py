@@ -3,17 +3,20 @@
 Delta downloads are not supported, since they only save traffic.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 import trio
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.images.architectures import canonical, host_architectures
+from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
@@ -28,6 +31,8 @@ comma.
 """
 _CACHE_TTL = 3600.0
 """Seconds for which a server's listing is cached. It is used for as long again if the server is unreachable."""
+_MAX_RESTRICTED_LISTINGS = 2
+"""Cached listings per account of restricted clients, who can name any number of servers."""
 T = TypeVar("T")
 _UBUNTU = "https://cloud-images.ubuntu.com"
 
@@ -211,7 +216,8 @@ class ListingCache:
     """Cache of the listings of simplestreams servers."""
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[str, ConnectionOptions], tuple[float, Listing]] = {}
+        self._entries: dict[tuple[str, ConnectionOptions], tuple[float, Listing, Hashable]] = {}
+        self._turns: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
 
     async def get(self, server: str, options: ConnectionOptions) -> Listing:
         """Return a server's listing, from the cache if it is fresh and was fetched with the same connection options.
@@ -219,6 +225,11 @@ class ListingCache:
         Raises:
             NodeError: The server is unreachable and no listing from the last two hours is cached.
         """
+        account = budgets.current_account()
+        async with self._turns.setdefault(account, trio.Lock()) if account else nullcontext():
+            return await self._get(server, options, account)
+
+    async def _get(self, server: str, options: ConnectionOptions, account: Hashable) -> Listing:
         key = server, options
         known, now = self._entries.get(key), trio.current_time()
         if known is not None and now < known[0] + _CACHE_TTL:
@@ -230,7 +241,10 @@ class ListingCache:
                 return known[1]
             raise
         self._entries = {candidate: each for candidate, each in self._entries.items() if now < each[0] + 2 * _CACHE_TTL}
-        self._entries[key] = now, listing
+        self._entries[key] = now, listing, account
+        own = [other for other, entry in self._entries.items() if other[1].destinations and entry[2] == account]
+        for oldest in own[:-_MAX_RESTRICTED_LISTINGS]:
+            del self._entries[oldest]
         return listing
 
 

@@ -432,6 +432,7 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
 def keep_stopped(tx: Tx, id: str) -> None:
     """Keep a stopped container from starting by itself, because another copy of it may be running."""
     container = expand(tx, id).container
+    tx.is_mandatory = True
     tx.put(CONTAINERS, id, msgspec.structs.replace(container, config=container.config | {"boot.autostart": "false"}))
     instance_db.transition(tx, id, STOPPED, last_state__power="STOPPED")
     if tx.get(HANDOVERS, id):

@@ -57,6 +57,7 @@ class Takeovers:
                 return False
             await node.watermark.advance()
             instance = expand(node.store.view(), id)
+            await self._containers.root_volumes.remove_stale_logs(instance.qualified_name)
             fetched = await self._create_volumes(instance)
             await self._provide_volumes(instance)
             finish = partial(db.finish, id=id, member=node.member, fetched=fetched)

@@ -40,7 +40,8 @@ from lxdnode.node.storage.instance_volumes import Storage
 
 logger = structlog.get_logger(__name__)
 _LOG_LIMIT = 64 << 20
-"""Maximum number of bytes kept of a CRIU log."""
+"""Maximum number of bytes read of a CRIU log."""
+_KEPT_LOG_SIZE = 1 << 20
 _IDMAP_MISMATCH = (
     "Cannot migrate the processes of {}: the ID map on the source server ({}) differs from the one here "
     "({}). Copy the container with --stateless"
@@ -108,7 +109,7 @@ class Checkpoints:
     def abort_restore(self, id: str) -> bool:
         """Abort a container's CRIU restore, which fails its start. Return False if no restore is in progress."""
         return checkpoint.abort_restore(
-            ContainerPaths(self._node.directory, expand(self._node.store.view(), id).name).logs
+            ContainerPaths(self._node.directory, expand(self._node.store.view(), id).qualified_name).logs
         )
 
     async def delete(self, id: str) -> None:
@@ -233,10 +234,13 @@ def _subject(live: ContainerHandle, paths: ContainerPaths) -> DumpTarget:
 
 
 def _save_dump_log(state: Path, logs: Path) -> None:
-    """Copy the log of a failed CRIU dump to the container's log directory, where clients can read it."""
+    """Keep the end of the latest failed CRIU dump's log in the container's log directory, for clients."""
     name = f"snapshot_dump_{time.strftime('%Y-%m-%dT%H:%M:%S')}.log"
     with suppress(FileNotFoundError), Root(state, ()) as root:
-        (logs / name).write_bytes(root.read("dump.log", _LOG_LIMIT))
+        text = root.read("dump.log", _LOG_LIMIT)
+        for earlier in logs.glob("snapshot_dump_*.log"):
+            earlier.unlink()
+        (logs / name).write_bytes(text[-_KEPT_LOG_SIZE:])
 
 
 def _sync(directory: Path) -> None:

@@ -373,6 +373,7 @@ class Moves:
 
     async def _take_shared(self, id: str, request: HandoverRequest) -> None:
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
+        await self._root_volumes.remove_stale_logs(self._get(id).qualified_name)
         await self._root_volumes.acquire_shared(self._get(id), self._root_volumes.snapshot_names(id))
         with trio.CancelScope(shield=True):
             await self._commit_move(id, request)
@@ -422,6 +423,7 @@ class Moves:
             id,
             MoveIntent("receive", pool, self._new_volume_name(id, request), snapshots, operation=request.operation),
         )
+        await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
         await self._fetch(id, request, pool, snapshots)
         await self._root_volumes.set_quota(msgspec.structs.replace(container, name=request.name), root_size(instance))
         self._first_pass_received[id] = request.operation

@@ -73,6 +73,7 @@ class AddressGuard:
             in_use: The container is running with its addresses, so it keeps them while they are in the DHCP range.
         """
         instance = expand(self._node.store.view(), id)
+        await self._networks.check_not_leased(instance)
         names = {nic.parent for nic, _keys in ip_allocations.nics_needing_addresses(instance)}
         if not names:
             return instance

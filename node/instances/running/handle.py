@@ -29,6 +29,8 @@ from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
 from lxdnode.node.instances.running.instance import RunningInstance
+from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 logger = structlog.get_logger(__name__)
 DEVLXD_EVENT_TYPES = ("config", "device")
@@ -90,7 +92,15 @@ class ContainerPaths:
             state_file.unlink(missing_ok=True)
 
     def remove(self) -> None:
-        """Remove the container's device directory. Its logs stay until they expire or the name is reused."""
+        """Remove the container's device directory and logs, which no client could delete afterwards.
+
+        As in LXD, the small logs of the default project stay for the administrator until they expire or the name is
+        reused. The name of any other project may be given to another client.
+        """
+        if split_qualified(self.logs.name)[0] != DEFAULT_PROJECT:
+            self.remove_logs()
+        for output in self.logs.glob("exec_*"):
+            output.unlink(missing_ok=True)
         cleanup.unmount(self.devices)
         shutil.rmtree(self.devices, ignore_errors=True)
 

@@ -29,6 +29,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import unsupported_keys, volatile
 from lxdnode.node.instances.driver import InstanceDriver, StartSpec
 from lxdnode.node.instances.failover.lease import LeaseHolder
+from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running import start_settings
@@ -153,6 +154,7 @@ class Runner:
         self.discovered = trio.Event()
         self._limits = CgroupLimits(storage, self.layout, self._live, node.directory / POOLS)
         self._updates = LiveUpdateQueue(self.apply, self.start_task)
+        self.log_budget = LogBudget(node)
         self._device_watcher = DeviceNodeWatcher(self._live, self._updates.schedule, node.directory / POOLS)
         self._nursery: trio.Nursery
         self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
@@ -243,10 +245,7 @@ class Runner:
             logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
 
     def remove_runtime_files(self, name: str) -> None:
-        """Remove a container's device directory and AppArmor profile.
-
-        Its logs stay until they expire or the name is reused.
-        """
+        """Remove a container's device directory, AppArmor profile and logs (see `ContainerPaths.remove`)."""
         self.paths(name).remove()
         self.apparmor.remove(name)
 

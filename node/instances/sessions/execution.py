@@ -5,9 +5,10 @@ This module handles the command's streams, environment and exit status.
 
 import os
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from lxdnode.drivers.linux.idmap import to_host
 from lxdnode.drivers.linux.pipes import HostEnd
 from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.linux.terminal import open_terminal, resize
+from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,
@@ -180,6 +182,8 @@ class ExecSession:
                 return await command.wait(), {}
         logs = self._runner.paths(self._instance.qualified_name).logs
         names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
+        admit = partial(self._runner.log_budget.admit, self._instance.project)
+        await admit(len(names) * LOGS.overhead, measure=True)
         inside, (stdin, *outputs) = _pipes(await self._stream_owner())
         os.close(stdin)
         out, err = (HostEnd(self._threads, descriptor) for descriptor in outputs)
@@ -187,7 +191,7 @@ class ExecSession:
             with await self._attach(inside) as command:
                 async with trio.open_nursery() as streams:
                     for output, name in zip((out, err), names, strict=True):
-                        streams.start_soon(_record, output, logs / name)
+                        streams.start_soon(_record, output, logs / name, admit)
                     status = await command.wait()
                     out.finish()
                     err.finish()
@@ -260,23 +264,28 @@ async def _forward_output(output: HostEnd, socket: Socket) -> None:
             continue
 
 
-async def _record(output: HostEnd, path: Path) -> None:
+async def _record(output: HostEnd, path: Path, admit: Callable[[int], Awaitable[None]]) -> None:
     """Copy a command's output to a log file.
 
     The command never gets the file descriptor, because container root could keep it and fill the host's disk.
 
     Raises:
-        NodeError: The output exceeds the size limit.
+        NodeError: The output exceeds the size limit, or `admit` refuses the size of a chunk.
     """
-    async with await trio.open_file(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        left = _MAX_RECORDED_BYTES
-        while data := await output.receive_some():
-            left -= len(data)
-            if left < 0:
-                raise NodeError(
-                    f"Cannot record the command's output: it exceeds the limit of {_MAX_RECORDED_BYTES} bytes"
-                )
-            await file.write(data)
+    await trio.Path(path).touch(0o600)
+    left = _MAX_RECORDED_BYTES
+    while data := await output.receive_some():
+        left -= len(data)
+        if left < 0:
+            raise NodeError(f"Cannot record the command's output: it exceeds the limit of {_MAX_RECORDED_BYTES} bytes")
+        await admit(len(data))
+        await trio.to_thread.run_sync(_append, path, bytes(data))
+
+
+def _append(path: Path, data: bytes) -> None:
+    """Append to a log unless a client has deleted it. An open, deleted file would take space without being counted."""
+    with suppress(FileNotFoundError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "wb") as file:
+        file.write(data)
 
 
 async def _handle_control(sockets: OperationWebsockets, command: Command, terminal: HostEnd | None) -> None:

@@ -159,10 +159,12 @@ class Scheduler:
             return schedule
 
         if expanded := self._local_container(id):
-            request = f"update the snapshot schedule of {expanded.name}"
+            request = f"update the snapshot schedule of {expanded.qualified_name}"
             schedule = await self._node.store.transact(reset, requestor=self._requestor, request=request)
             if schedule is not None:
-                logger.info("snapshot schedule changed", container=expanded.name, schedule=schedule or "inactive")
+                logger.info(
+                    "snapshot schedule changed", container=expanded.qualified_name, schedule=schedule or "inactive"
+                )
 
     async def _take(self, id: str) -> None:
         await self._until_idle(id)

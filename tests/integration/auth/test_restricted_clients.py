@@ -427,7 +427,7 @@ def test_daemon_does_not_connect_to_internal_addresses(
             client.call(member, "POST", path, body)
 
     with service:
-        for address in (f"localhost:{port}", f"10.95.0.1:{port}", "169.254.169.254", cluster[2].address):
+        for address in (f"localhost:{port}", f"10.95.0.1:{port}", "10.95.0.9", "169.254.169.254", cluster[2].address):
             url = f"https://{address}"
             peer = {"operation": f"{url}/1.0/operations/x", "secrets": {"control": "x", "fs": "x"}}
             image: dict[str, Any] = {"type": "image", "server": url, "alias": "x"}

@@ -199,6 +199,9 @@ def test_restricted_login_sees_only_its_project_until_it_is_revoked(
         ui.log_in(login["path"])
         expect(ui.link("mine")).to_be_visible()
         expect(ui.page.get_by_role("combobox", name="Project").get_by_role("option")).to_have_text(["own"])
+        member.patch("/1.0/projects/own", {"config": {"limits.database": "1MiB"}})
+        ui.go("/projects/own")
+        ui.see("Use of database")
         ui.go("/cluster")
         ui.see("This page is for administrators")
         assert ui.take_errors() == []

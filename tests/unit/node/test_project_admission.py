@@ -11,11 +11,12 @@ from msgspec.structs import replace
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.node.errors import Forbidden, Invalid, TooLarge
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.networks.records import NETWORKS, Network
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
-from lxdnode.node.projects import admission, restrictions
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.projects import addresses, admission, record_budget, restrictions
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import SCHEMA_VERSION, Project
@@ -315,3 +316,82 @@ def test_concurrent_uploads_share_the_disk_limit() -> None:
             second.add(60)
         first.close()
         second.add(100)
+
+
+def nic(**keys: str) -> dict[str, dict[str, str]]:
+    return {"eth0": MANAGED_NIC | {key.replace("_", "."): value for key, value in keys.items()}}
+
+
+@pytest.mark.parametrize(
+    ("held", "wanted"),
+    [
+        (nic(ipv4_address="10.0.0.9"), nic(ipv4_address="10.0.0.9")),
+        (nic(ipv6_address="fd00::a"), nic(ipv6_address="FD00:0::A")),
+        (nic(hwaddr="00:16:3e:aa:bb:cc"), nic(hwaddr="00:16:3E:AA:BB:CC")),
+        (nic(hwaddr="00:16:3e:aa:bb:cc"), nic(ipv6_address="fd00::216:3eff:feaa:bbcc")),
+        (nic(ipv4_address="10.0.0.9"), nic(ipv4_routes="192.0.2.0/24,10.0.0.8/30")),
+        (nic(ipv4_routes="10.0.0.8/30"), {"eth0": {"type": "nic", "nictype": "routed", "ipv4.address": "10.0.0.9"}}),
+    ],
+)
+@pytest.mark.parametrize(("owner", "other"), [("default", "p"), ("p", "default")])
+def test_address_is_not_shared_with_a_restricted_project(held: Any, wanted: Any, owner: str, other: str) -> None:
+    database = Database(RESTRICTED | {"restricted.devices.nic": "allow"})
+    database.create("holder", project=owner, devices=held)
+    database.create("plain", project=other)
+    with pytest.raises(Forbidden, match="a container in another project"):
+        database.create("new", project=other, devices=wanted)
+    with pytest.raises(Forbidden, match="a container in another project"):
+        database.transact(lambda tx: profile_db.replace(tx, other, "default", "", {}, ROOT | wanted))
+    database.create("copy", project=owner, devices=wanted)
+    with pytest.raises(Forbidden, match="a container in another project"):
+        database.transact(lambda tx: instance_db.rename(tx, "copy", "copy", other))
+
+
+def test_concurrent_choices_of_one_address_conflict() -> None:
+    database = Database(RESTRICTED)
+    both = [database.prepared(creation(one, one, devices=nic(ipv4_address="10.0.0.9"))) for one in ("p", "default")]
+    result = apply(database.state, database.state.index + 1, [tx.transaction("", "", 1) for tx in both])
+    assert isinstance(result.outcomes[1], Conflict)
+
+
+def test_generated_mac_address_of_another_project_is_replaced_or_refused() -> None:
+    database = Database(RESTRICTED)
+    key = "volatile.eth0.hwaddr"
+    database.create("holder", devices=nic())
+    foreign = {key: expand(database.view, "holder").local[key]}
+    database.create("imported", project="p", devices=nic(), config=foreign)
+    database.update("imported", config=foreign, is_restored=True)
+    assert expand(database.view, "imported").local[key] != foreign[key]
+    with pytest.raises(Forbidden, match="MAC address"):
+        database.update("imported", config=foreign)
+
+
+async def test_addresses_that_lead_to_containers_are_refused_as_destinations() -> None:
+    database = Database(RESTRICTED)
+    bridge = Network(name="b", config={"ipv4.address": "10.7.0.1/24", "ipv6.address": "fd07::1/64"})
+    database.transact(lambda tx: tx.put(NETWORKS, "b", bridge))
+    database.transact(lambda tx: tx.put(NETWORKS, "f", Network(name="f", config={"bridge.mode": "fan"})))
+    database.transact(lambda tx: tx.put(FORWARDS, "x", Forward(listen_address="203.0.113.1"), "b"))
+    proxy = {"type": "proxy", "listen": "tcp:203.0.113.2:80", "connect": "tcp:127.0.0.1:80"}
+    database.create("web", devices=nic(ipv4_routes="203.0.113.8/30") | {"proxy": proxy})
+    database.create("blocker", project="p", devices=nic(ipv4_address="203.0.113.99"))
+    destinations = addresses.destination_filter(database.view)
+    for host in ("10.7.0.9", "::ffff:10.7.0.9", "fd07::9", "240.1.2.3", "203.0.113.1", "203.0.113.2", "203.0.113.9"):
+        with pytest.raises(Forbidden, match="containers"):
+            await destinations.check(host)
+    assert await destinations.check("203.0.113.99") == ["203.0.113.99"]
+
+
+def test_restricted_project_has_a_default_budget_for_records_and_can_still_move_containers() -> None:
+    database = Database(RESTRICTED)
+    database.create("c1", project="p")
+    for size in (400_000, 10_000, 1):
+        with pytest.raises(Forbidden, match="limits.database"):
+            for number in range(90):
+                profile = Profile(name=f"p{size}-{number}", project="p", config={"user.data": "x" * size})
+                database.transact(lambda tx, profile=profile: profile_db.create(tx, profile))  # type: ignore[misc]
+    assert record_budget.usage(database.view, "p") == 32 << 20
+    with pytest.raises(Forbidden, match="limits.database"):
+        database.update("c1", config={"volatile.base_image": "x" * 2000})
+    moved = replace(expand(database.view, "c1").container, member=2, phase="moving", operation="x" * 2000)
+    database.transact(lambda tx: tx.put(CONTAINERS, "c1", moved))

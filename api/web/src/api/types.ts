@@ -193,3 +193,7 @@ export interface KeyHelp {
 export interface Metadata {
   configs: Record<string, Record<string, { keys: Record<string, KeyHelp>[] }>>;
 }
+
+export interface ProjectState {
+  resources: Record<string, { Limit: number; Usage: number }>;
+}

@@ -3,10 +3,11 @@
 import { useState } from "react";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
-import type { Named, Network } from "../api/types";
+import type { Named, Network, ProjectState } from "../api/types";
 import { Editor } from "../components/Editor";
-import { Badge, Page, Select } from "../components/basics";
+import { Badge, Meter, Page, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
+import * as format from "../format";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
 export function Profiles() {
@@ -150,7 +151,24 @@ export function ProjectDetail() {
       url={path`/1.0/projects/${name}`}
       entity="project"
       fields={["description", "config"]}
+      above={<ProjectUsage name={name} />}
     />
+  );
+}
+
+/** How much of each limit a project has used. Logs cause no events, so it is sampled while the page is visible. */
+function ProjectUsage({ name }: { name: string }) {
+  const state = useApi<ProjectState>(path`/1.0/projects/${name}/state`, 30);
+  const limited = Object.entries(state.data?.resources ?? {}).filter(([, { Limit }]) => Limit >= 0);
+  if (!limited.length) return null;
+  return (
+    <div className="card stack">
+      {limited.map(([resource, { Limit, Usage }]) => {
+        const show = /^(database|disk|logs|memory)/.test(resource) ? format.bytes : String;
+        const text = `${show(Usage)} of ${show(Limit)}`;
+        return <Meter key={resource} label={`Use of ${resource}`} fraction={Usage / Limit} text={text} />;
+      })}
+    </div>
   );
 }
 

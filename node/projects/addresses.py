@@ -1,0 +1,173 @@
+"""Keep a restricted project away from the addresses of other projects, and those away from its own.
+
+An address belongs to the project that has configured it, whether or not its container runs. Conflicts between other
+containers are found when they start (`instances/running/address_conflicts.py`).
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from lxdnode.drivers.config import split_list
+from lxdnode.drivers.network import fan
+from lxdnode.node.errors import Forbidden
+from lxdnode.node.http.destinations import DestinationFilter, Subnet
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Container, Devices, Status, profile_users
+from lxdnode.node.members.db import members
+from lxdnode.node.networks.records import FORWARDS, NETWORKS
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, find_project
+from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.store.tables import Marker, Tx, View
+
+_IP_KEYS = ("ipv4.address", "ipv6.address", "ipv4.routes", "ipv6.routes")
+_LOCK = "addresses"
+"""The record in `ALLOCATION_LOCKS` that makes concurrent choices of addresses conflict."""
+
+
+class _Address(NamedTuple):
+    """A MAC address or an IP subnet of a NIC, which applies on the network `scope`, or everywhere if that is empty."""
+
+    value: str | Subnet
+    scope: str = ""
+
+    @property
+    def is_range(self) -> bool:
+        return not isinstance(self.value, str) and self.value.prefixlen < self.value.max_prefixlen
+
+    def overlaps(self, other: "_Address") -> bool:
+        if isinstance(self.value, str) or isinstance(other.value, str):
+            return self.value == other.value
+        return len({self.scope, other.scope} - {""}) < 2 and self.value.overlaps(other.value)
+
+    def __str__(self) -> str:
+        if isinstance(self.value, str):
+            return f'MAC address "{self.value}"'
+        return f'IP address "{self.value if self.is_range else self.value.network_address}"'
+
+
+def are_separated(view: View, first: str, second: str) -> bool:
+    """Return whether two projects may not share addresses, because they differ and one of them is restricted."""
+    projects = (find_project(view, name) for name in (first, second))
+    return first != second and any(project and is_restricted(project) for project in projects)
+
+
+def check_transaction(tx: Tx) -> None:
+    """Raise Forbidden if a transaction gives a container an address of a project from which it is separated."""
+    changed = _changed_containers(tx)
+    if not changed or not any(is_restricted(project) for _id, project in tx.peek.all(PROJECTS)):
+        return
+    gains = {
+        (container.project, address): (id, container, nic)
+        for id in changed
+        for container, nic, address in _gains(tx, id)
+    }
+    if not gains:
+        return
+    tx.put(ALLOCATION_LOCKS, _LOCK, Marker())
+    ranges = [gain for gain in gains if gain[1].is_range]
+    by_value = defaultdict(list)
+    for gain in gains:
+        by_value[gain[1].value].append(gain)
+    for other_id, other in tx.peek.all(CONTAINERS):
+        for held in _of_container(tx.peek, other_id, other):
+            for project, address in gains if held.is_range else (*by_value.get(held.value, ()), *ranges):
+                id, container, nic = gains[project, address]
+                if id != other_id and address.overlaps(held) and are_separated(tx.peek, project, other.project):
+                    raise Forbidden(
+                        f'Invalid device "{nic}" on container "{container.name}" of project "{project}": {address} '
+                        "already defined on another NIC, of a container in another project. Choose another address"
+                    )
+
+
+def _changed_containers(tx: Tx) -> set[str]:
+    """Return the IDs of the containers whose record, or whose profile's devices, a transaction writes."""
+    changed = set()
+    for table, _group, id in tx.written_keys:
+        if table == CONTAINERS.name:
+            changed.add(id)
+        elif table == PROFILES.name:
+            old = tx.peek.get(PROFILES, id)
+            if old and (new := tx.get(PROFILES, id)) and new.devices != old.devices:
+                changed.update(profile_users(tx, id))
+    return changed
+
+
+def _gains(tx: Tx, id: str) -> Iterator[tuple[Container, str, _Address]]:
+    """Yield (container, NIC name, address) for each address that a client's change adds to a container's project."""
+    after = tx.preview()
+    if (new := after.get(CONTAINERS, id)) is None:
+        return
+    old = tx.peek.get(CONTAINERS, id)
+    kept = _of_container(tx.peek, id, old) if old and old.project == new.project else {}
+    for address, nic in _of_container(after, id, new).items():
+        if address not in kept and address.value not in tx.generated:
+            yield new, nic, address
+
+
+def _devices(view: View, container: Container) -> Devices:
+    """Return a container's expanded devices. `expand` would be too slow for all containers."""
+    devices: Devices = {}
+    for profile in filter(None, (view.get(PROFILES, id) for id in container.profiles)):
+        devices |= profile.devices
+    return devices | container.devices
+
+
+def _of_container(view: View, id: str, container: Container) -> dict[_Address, str]:
+    """Return the configured, generated and allocated addresses of a container, each with the name of its NIC."""
+    status = view.get(STATUS, id) or Status()
+    found: dict[_Address, str] = {}
+    for name, allocation in status.allocations.items():
+        found |= dict.fromkeys(_of_nic({"network": allocation.network, **allocation.addresses}, ""), name)
+    for name, device in _devices(view, container).items():
+        if device.get("type") == "nic":
+            found |= dict.fromkeys(_of_nic(device, status.volatile.get(f"volatile.{name}.hwaddr", "")), name)
+    return found
+
+
+def _of_nic(nic: Mapping[str, str], generated_mac: str) -> Iterator[_Address]:
+    if mac := nic.get("hwaddr") or generated_mac:
+        yield _Address(mac.lower())
+    for key in filter(nic.get, _IP_KEYS):
+        is_routed = key.endswith(".routes") or nic.get("nictype") in ("routed", "ipvlan")
+        for item in split_list(nic[key]):
+            # The prefix length of an ipvlan address describes its link.
+            if subnet := _subnet(item if key.endswith(".routes") else item.partition("/")[0]):
+                yield _Address(subnet, "" if is_routed else nic.get("network") or nic.get("parent", ""))
+                suffix = subnet.network_address.packed[8:]
+                if suffix[3:5] == b"\xff\xfe":  # SLAAC gives this address to the NIC with the embedded MAC address.
+                    yield _Address(bytes([suffix[0] ^ 2, *suffix[1:3], *suffix[5:]]).hex(":"))
+
+
+@lru_cache(maxsize=1 << 15)
+def _subnet(text: str) -> Subnet | None:
+    """Parse an address or a subnet. Return None for other values, such as `none`."""
+    with suppress(ValueError):
+        return ip_network(text.partition("%")[0], strict=False)
+    return None
+
+
+def destination_filter(view: View) -> DestinationFilter:
+    """Return the filter that keeps the connections made for restricted clients away from members and containers."""
+    hosts = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
+    return DestinationFilter(frozenset(filter(None, hosts)), frozenset(filter(None, _container_subnets(view))))
+
+
+def _container_subnets(view: View) -> Iterable[Subnet | None]:
+    """Yield the subnets of managed networks, and the other addresses that are known to lead to a container."""
+    for id, network in view.all(NETWORKS):
+        yield from (_subnet(item) for key in _IP_KEYS for item in split_list(network.config.get(key, "")))
+        yield from (_subnet(forward.listen_address) for _key, forward in view.all(FORWARDS, id))
+        if fan.is_fan(network.config):
+            yield fan.overlay_of(network.config)
+    for _id, container in view.all(CONTAINERS):
+        for device in _devices(view, container).values():
+            if device.get("type") == "proxy" and device.get("bind", "host") == "host":
+                yield _subnet(device.get("listen", "").partition(":")[2].rpartition(":")[0].strip("[]"))
+            # An address on a managed network is in its subnet. Otherwise a client could block any server for all.
+            elif device.get("type") == "nic":
+                addresses = (one for one in _of_nic(device, "") if not view.find(NETWORKS.kind, one.scope))
+                yield from (one.value for one in addresses if not isinstance(one.value, str))

@@ -1,0 +1,119 @@
+"""Measure a project's database records, which every member keeps in memory, and enforce `limits.database`."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from lxdnode.drivers.config import format_size, parse_size
+from lxdnode.node.budgets import RECORDS, Budget
+from lxdnode.node.errors import Forbidden
+from lxdnode.node.images.records import ALIASES, IMAGES, image_group
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import ALLOCATION_LOCKS, find_project, project_id
+from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.storage.records import POOLS, VOLUME_BACKUPS, VOLUME_SNAPSHOTS, VOLUMES, custom_volume_ids
+from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Table, Tx, View, names_group
+from lxdnode.raft.fsm.state import RawRecord
+
+_COUNTED: tuple[Table[Any], ...] = (
+    *(CONTAINERS, SNAPSHOTS, BACKUPS),
+    *(VOLUMES, VOLUME_SNAPSHOTS, VOLUME_BACKUPS),
+    *(PROFILES, IMAGES, ALIASES),
+)
+_TABLES = {table.name: table for table in _COUNTED}
+_UNLOCKED_GROWTH = 16 << 10
+"""Bytes that a transaction may add without conflicting with others. Parallel launches would otherwise take turns."""
+
+
+def limit_of(view: View, name: str, budget: Budget) -> int | None:
+    """Return a project's limit in bytes for a budget that has a key, or None if it has no limit."""
+    project = find_project(view, name)
+    if project and budget.key in project.config:
+        return parse_size(project.config[budget.key])
+    return budget.limit if project and is_restricted(project) else None
+
+
+def exceeded(name: str, budget: Budget, limit: int, needed: int) -> Forbidden:
+    """Return the error for a project that would have `needed` bytes."""
+    return Forbidden(
+        f'Project "{name}" would have {format_size(needed)} of {budget.subject}, but "{budget.key}" is '
+        f"{format_size(limit)}: {budget.remedy}, or have an administrator raise the limit"
+    )
+
+
+def usage(view: View, project: str) -> int:
+    """Return the bytes that a project's records count."""
+    return sum(map(_cost, _records(view, project)))
+
+
+def _cost(record: RawRecord | None) -> int:
+    return 0 if record is None else (len(record.value) // RECORDS.overhead + 1) * RECORDS.overhead
+
+
+def _records(view: View, project: str) -> Iterator[RawRecord | None]:
+    yield from view.raw_records(IMAGES.name, image_group(project)).values()
+    for table in (PROFILES, ALIASES, CONTAINERS):
+        for _name, entry in view.all(NAMES, names_group(table.kind, project)):
+            yield view.raw_record(table.name, "", entry.id)
+            if table is CONTAINERS:
+                yield view.raw_record(STATUS.name, "", entry.id)
+                yield from _children(view, entry.id, SNAPSHOTS, BACKUPS)
+    for pool_id in view.raw_records(POOLS.name, ""):
+        for id in custom_volume_ids(view, pool_id, project):
+            yield view.raw_record(VOLUMES.name, pool_id, id)
+            yield from _children(view, id, VOLUME_SNAPSHOTS, VOLUME_BACKUPS)
+
+
+def _children(view: View, id: str, *tables: Table[Any]) -> Iterator[RawRecord]:
+    return (record for table in tables for record in view.raw_records(table.name, id).values())
+
+
+def check_transaction(tx: Tx) -> None:
+    """Raise Forbidden if a transaction enlarges a project's records beyond its limit.
+
+    Deletions, state changes, moves and failovers always pass.
+    """
+    for project, growth in _growth(tx).items():
+        if growth <= 0 or (limit := limit_of(tx.peek, project, RECORDS)) is None:
+            continue
+        if (needed := usage(tx.peek, project) + growth) > limit:
+            raise exceeded(project, RECORDS, limit, needed)
+        if growth > _UNLOCKED_GROWTH:
+            tx.put(ALLOCATION_LOCKS, str(project_id(tx, project)), Marker())
+
+
+def _growth(tx: Tx) -> Counter[str]:
+    """Return the bytes that a transaction adds, by project. A container's status counts only with its record."""
+    before = tx.peek
+    after = tx.preview()
+    growth = Counter[str]()
+    for name, group, id in tx.written_keys:
+        if (table := _TABLES.get(name)) is None:
+            continue
+        old = before.get(table, id, group)
+        new = after.get(table, id, group)
+        if table is CONTAINERS and old and new:
+            if old.project != new.project:
+                growth[new.project] += sum(map(_cost, _children(before, id, SNAPSHOTS, BACKUPS)))
+            elif old.member != new.member or "moving" in (old.phase, new.phase):
+                return Counter()
+        is_temporary = table is VOLUME_SNAPSHOTS and new and not new.name
+        if is_temporary or getattr(new, "phase", "") == "deleting" or not (new or old):
+            continue
+        for view, record, sign in ((before, old, -1), (after, new, 1)):
+            if record and (project := _owner(after, table, group, record)):
+                parts = (name, STATUS.name) if table is CONTAINERS else (name,)
+                growth[project] += sign * sum(_cost(view.raw_record(part, group, id)) for part in parts)
+    return growth
+
+
+def _owner(view: View, table: Table[Any], group: str, record: Any) -> str:
+    """Return the project for which a record counts, or "" if there is none."""
+    if table is IMAGES:
+        return group or DEFAULT_PROJECT
+    if table is SNAPSHOTS or table is BACKUPS:
+        record = view.get(CONTAINERS, group)
+    elif table is VOLUME_SNAPSHOTS or table is VOLUME_BACKUPS:
+        record = next(filter(None, (view.get(VOLUMES, group, pool) for pool in view.state.group(POOLS.name, ""))), None)
+    return str(record.project) if record and getattr(record, "kind", "") != "image" else ""
