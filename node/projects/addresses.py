@@ -150,10 +150,29 @@ def _subnet(text: str) -> Subnet | None:
     return None
 
 
+class _SubnetCache:
+    """The last result of `_container_subnets`, so that a burst of requests scans the containers only once."""
+
+    def __init__(self) -> None:
+        self._tables: list[object] = []
+        self._subnets = frozenset[Subnet]()
+
+    def get(self, view: View) -> frozenset[Subnet]:
+        names = (CONTAINERS.name, PROFILES.name, NETWORKS.name, FORWARDS.name)
+        tables: list[object] = [view.state.tables.get(name) for name in names]
+        if list(map(id, tables)) != list(map(id, self._tables)):
+            self._subnets = frozenset(filter(None, _container_subnets(view)))
+            self._tables = tables
+        return self._subnets
+
+
+_subnet_cache = _SubnetCache()
+
+
 def destination_filter(view: View) -> DestinationFilter:
     """Return the filter that keeps the connections made for restricted clients away from members and containers."""
     hosts = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
-    return DestinationFilter(frozenset(filter(None, hosts)), frozenset(filter(None, _container_subnets(view))))
+    return DestinationFilter(frozenset(filter(None, hosts)), _subnet_cache.get(view))
 
 
 def _container_subnets(view: View) -> Iterable[Subnet | None]:

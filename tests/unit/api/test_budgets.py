@@ -99,7 +99,7 @@ async def test_waiting_requests_block_nobody_else(members: list[ApiMember], thro
     async with trio.open_nursery() as nursery:
         for number in range(70):
             nursery.start_soon(send, members[through], "POST", "/wait")
-            await until(lambda number=number: ledger.used[ACCOUNT] > number * budgets.REQUESTS.overhead)  # type: ignore[misc]
+            await until(lambda number=number: ledger.used[ACCOUNT] > number * budgets.REQUESTS.overhead)
         assert (await send(members[through], "POST", "/wait")).status == 429
         with trio.fail_after(60):
             assert (await members[0].request("GET", "/1.0/certificates")).status == 200

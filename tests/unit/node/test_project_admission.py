@@ -373,6 +373,7 @@ async def test_addresses_that_lead_to_containers_are_refused_as_destinations() -
     database.transact(lambda tx: tx.put(NETWORKS, "f", Network(name="f", config={"bridge.mode": "fan"})))
     database.transact(lambda tx: tx.put(FORWARDS, "x", Forward(listen_address="203.0.113.1"), "b"))
     proxy = {"type": "proxy", "listen": "tcp:203.0.113.2:80", "connect": "tcp:127.0.0.1:80"}
+    assert await addresses.destination_filter(database.view).check("203.0.113.2")
     database.create("web", devices=nic(ipv4_routes="203.0.113.8/30") | {"proxy": proxy})
     database.create("blocker", project="p", devices=nic(ipv4_address="203.0.113.99"))
     destinations = addresses.destination_filter(database.view)
@@ -389,7 +390,7 @@ def test_restricted_project_has_a_default_budget_for_records_and_can_still_move_
         with pytest.raises(Forbidden, match="limits.database"):
             for number in range(90):
                 profile = Profile(name=f"p{size}-{number}", project="p", config={"user.data": "x" * size})
-                database.transact(lambda tx, profile=profile: profile_db.create(tx, profile))  # type: ignore[misc]
+                database.transact(lambda tx, profile=profile: profile_db.create(tx, profile))
     assert record_budget.usage(database.view, "p") == 32 << 20
     with pytest.raises(Forbidden, match="limits.database"):
         database.update("c1", config={"volatile.base_image": "x" * 2000})
