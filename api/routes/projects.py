@@ -13,6 +13,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectResource, ProjectsPost, ProjectState
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import logs
@@ -156,7 +157,7 @@ async def show_project_state(request: ApiRequest) -> Response:
         for limit, usage in limits.usage(view, record.name).items()
     }
     if (limit := record_budget.limit_of(view, record.name, budgets.RECORDS)) is not None:
-        resources["database"] = ProjectResource(limit, record_budget.usage(view, record.name))
+        resources["database"] = ProjectResource(limit, await compute(record_budget.usage, view, record.name))
     if (limit := record_budget.limit_of(view, record.name, budgets.LOGS)) is not None:
         resources["logs"] = ProjectResource(limit, await _log_usage(request, view, record.name))
     return sync(ProjectState(resources))
@@ -165,7 +166,7 @@ async def show_project_state(request: ApiRequest) -> Response:
 async def _log_usage(request: ApiRequest, view: View, name: str) -> int:
     """Return the bytes of a project's logs on the reachable member that has most. Another member gets only ours."""
     node = request.node
-    sizes = [await trio.to_thread.run_sync(logs.usage, node.directory, view, name)]
+    sizes = [await compute(logs.usage, node.directory, view, name)]
 
     async def ask(member: int) -> None:
         with suppress(NodeError, KeyError):  # An older member does not report logs.
