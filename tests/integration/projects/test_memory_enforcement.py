@@ -8,7 +8,7 @@ from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.projects import SHARED_IMAGES, create, findings, lxc, read_note, temporary_project, write_note
 from tests.harness.sftp import Sftp, SftpError
 
-pytestmark = [pytest.mark.slow, pytest.mark.cgroup("cpu", "memory")]
+pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.cgroup("cpu", "memory")]
 MIB = 1 << 20
 
 
