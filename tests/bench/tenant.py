@@ -56,6 +56,7 @@ def _measure(cluster: Cluster, target: Daemon, directory: Path, image: bytes) ->
             for route in ROUTES:
                 for one in tenant.inputs(route):
                     sent.append(f"`{route.method} {route.path}` ({one.label})")
+                    print(time.strftime("%X"), sent[-1], file=sys.stderr)
                     tenant.send(route, one)
         finally:
             done.set()
