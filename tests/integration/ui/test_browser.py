@@ -134,6 +134,9 @@ def test_deleting_an_object_with_a_hostile_name_deletes_only_that_object(ui: Ui,
         assert deletions == [f"DELETE /1.0/profiles/{quote(name, safe='')}?project=tenant" for name in names]
         assert {one["name"] for one in member.get("/1.0/profiles?project=tenant&recursion=1")} == {"default", "victim"}
 
+        ui.go("/profiles/nobody")
+        ui.see('Fetch profile: Profile not found. Check the name "nobody"')
+
         # A link can contain what a name cannot.
         ui.go("/profiles/..%2Fprojects%2Ftenant")
         ui.see("Try again")
