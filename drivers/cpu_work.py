@@ -6,7 +6,7 @@ for the others, and worker processes, which cannot share a database snapshot.
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from typing import NamedTuple, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
@@ -26,12 +26,14 @@ class Origin(NamedTuple):
     request: str = ""
     is_large: bool = False
     """Whether the request's body is too large to be processed in the event loop."""
+    account: Hashable = None
+    """What the restricted clients that share a queue have in common. A client can renew its certificate at will."""
 
 
 BACKGROUND = Origin()
 origin: ContextVar[Origin] = ContextVar("origin", default=BACKGROUND)
 """The origin of the current task. An operation inherits it from the request that started it."""
-_queues: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
+_queues: WeakValueDictionary[Hashable, trio.CapacityLimiter] = WeakValueDictionary()
 
 
 def shorten_switch_interval() -> None:
@@ -50,5 +52,5 @@ async def compute(
         queue: Name of a queue to use instead of the current client's, for work that also runs without a request.
         abandon_on_cancel: As for `trio.to_thread.run_sync`.
     """
-    limiter = _queues.setdefault(queue or origin.get().client, trio.CapacityLimiter(1))
+    limiter = _queues.setdefault(queue or origin.get().account or origin.get().client, trio.CapacityLimiter(1))
     return await trio.to_thread.run_sync(function, *arguments, limiter=limiter, abandon_on_cancel=abandon_on_cancel)

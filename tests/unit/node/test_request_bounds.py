@@ -147,3 +147,17 @@ async def test_client_waits_only_for_its_own_work() -> None:
         await compute(order.append, "other")
         release.set()
     assert order == ["other", "busy"]
+
+
+async def test_renewed_certificate_gets_no_further_thread() -> None:
+    release = threading.Event()
+    async with trio.open_nursery() as nursery:
+        origin.set(Origin("old", account="p"))
+        nursery.start_soon(compute, release.wait, 60)
+        await trio.testing.wait_all_tasks_blocked()
+        origin.set(Origin("renewed", account="p"))
+        has_run = threading.Event()
+        with trio.move_on_after(0.2):
+            await compute(has_run.set)
+        release.set()
+    assert not has_run.is_set()
