@@ -73,7 +73,7 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
         name=name, description=description, config=dict.fromkeys(FEATURES, "true") | without_empty(config)
     )
     _check_config(project)
-    _check_budgets(tx, project)
+    _check_schema_version(tx, project)
     _check_cluster_groups(tx, project)
     _check_pool_keys(tx, project.config)
     require_schema_version(tx, SCHEMA_VERSION, "Projects")
@@ -97,7 +97,7 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
         features = {key: value for key, value in old.config.items() if key in (*FEATURES, NETWORKS_FEATURE)}
         new = msgspec.structs.replace(new, config=features | new.config)
     _check_config(new)
-    _check_budgets(tx, new)
+    _check_schema_version(tx, new)
     if new == old:
         return
     _check_cluster_groups(tx, new)
@@ -178,9 +178,11 @@ def _check_config(project: Project) -> None:
         raise Invalid(f'"{NETWORKS_FEATURE}" is not supported: all projects use the networks of the default project')
 
 
-def _check_budgets(tx: Tx, project: Project) -> None:
+def _check_schema_version(tx: Tx, project: Project) -> None:
     if project.config.keys() & {budgets.RECORDS.key, budgets.LOGS.key}:
         require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Project limits for records and logs")
+    if restrictions.SPOOFING in project.config:
+        require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Required IP filters")
 
 
 def _check_cluster_groups(tx: Tx, project: Project) -> None:

@@ -138,6 +138,7 @@ PROJECT_KEYS = Table(
             doc="Comma-separated host directories to which `restricted.devices.disk=allow` is confined",
         ),
         _restriction("devices.nic", "NICs. `managed` allows only managed networks", "managed", "block", "allow"),
+        _restriction("devices.nic.spoofing", "NICs without both IPv4 and IPv6 filtering", "allow", "block"),
         *(_restriction(f"devices.{name}", f"Devices of type `{name}`") for name in _BLOCKED_DEVICES),
         Key("restricted.idmap.gid", _id_ranges, doc="Host GIDs that `raw.idmap` may map, such as `1000,2000-2999`"),
         Key("restricted.idmap.uid", _id_ranges, doc="Host UIDs that `raw.idmap` may map, such as `1000,2000-2999`"),

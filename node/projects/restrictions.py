@@ -11,6 +11,7 @@ from pathlib import Path
 from lxdnode.drivers.config import Key, Table, is_false, is_true, parse_integer, split_list
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
@@ -29,6 +30,7 @@ _NIC, _NETWORKS = "restricted.devices.nic", "restricted.networks.access"
 _DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
 MOUNT_OPTIONS = "block.mount_options"
 _ISOLATED = "security.idmap.isolated"
+SPOOFING = "restricted.devices.nic.spoofing"
 POOL_ACCESS = "restricted.storage-pools.access"
 CLUSTER_GROUPS = "restricted.cluster.groups"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
@@ -342,6 +344,11 @@ def _check_nic(view: View, project: Project, device: Device) -> None:
     # A routed NIC needs no parent to reach, and to take addresses from, any network of the host.
     if nic.get("nictype") == "routed" and not parent and _setting(project, _NETWORKS):
         raise _Violation("A routed NIC must have an allowed network as its parent", _NETWORKS)
+    if _blocks(project, SPOOFING):
+        network = find_network(view, parent)
+        is_bridged = nic.get("nictype") == "bridged" and (network is None or network.type == "bridge")
+        if not is_bridged or not all(is_true(nic.get(key)) for key in IP_FILTERS.values()):
+            raise _Violation(f"Only bridged NICs with {' and '.join(IP_FILTERS.values())} are allowed", SPOOFING)
 
 
 def _check_disk(view: View, project: Project, disk: Device) -> None:
