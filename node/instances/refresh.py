@@ -149,7 +149,9 @@ class Refreshes:
             staged = _pending_volume(container, intent.stage)
 
             async def unpack() -> None:
-                await self._reserve(id, intent.stage, _stage_record(container), requestor)
+                # The commit cannot be refused, so the stage reserves the project's budget for the image's properties.
+                rebuilt = msgspec.structs.replace(container, config={**container.config, **origin.config})
+                await self._reserve(id, intent.stage, _stage_record(rebuilt), requestor)
                 # An unpacked image would count towards the quota.
                 if (
                     image
