@@ -6,7 +6,7 @@ The runtime driver confines path resolution to the container's root file system.
 import errno
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
@@ -28,7 +28,14 @@ from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
 from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, file_system_type
 from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
-from lxdnode.node.instances.files import check_write_persists, has_memory_limit, open_root, serve_sftp, write_to_memory
+from lxdnode.node.instances.files import (
+    check_write_persists,
+    has_memory_limit,
+    open_root,
+    release_at_stop,
+    serve_sftp,
+    write_to_memory,
+)
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.timeutil import to_datetime
@@ -65,7 +72,8 @@ async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from a container."""
     container = await find_local_container(request)
     path = _path(request)
-    is_limited = has_memory_limit(request.services.containers.runner.live(container.id))
+    runner = request.services.containers.runner
+    is_limited = has_memory_limit(live := runner.live(container.id))
     try:
         status, content = await _in_root(
             request, container, lambda root: _read(root, path, is_limited), _open_descriptors
@@ -86,7 +94,8 @@ async def read_file(request: ApiRequest) -> Response:
     )
     if isinstance(content, bytes):
         return byte_range.to_response(content[byte_range.first : byte_range.first + byte_range.length], headers)
-    return byte_range.to_response(_stream(container.id, content, byte_range.first, byte_range.length), headers)
+    guard = release_at_stop(runner, container.id, live, content)
+    return byte_range.to_response(_stream(container.id, content, byte_range.first, byte_range.length, guard), headers)
 
 
 def _sanitize_names(names: list[str]) -> list[str]:
@@ -162,21 +171,24 @@ def _open_descriptors(read: tuple[Status, object]) -> list[int]:
     return [read[1]] if isinstance(read[1], int) else []
 
 
-async def _stream(container: str, descriptor: int, first: int, size: int) -> AsyncIterator[bytes]:
-    """Yield exactly `size` bytes of a file, starting at offset `first`, then close the descriptor.
+async def _stream(
+    container: str, descriptor: int, first: int, size: int, guard: AbstractAsyncContextManager[None]
+) -> AsyncIterator[bytes]:
+    """Yield exactly `size` bytes of a file, starting at offset `first`, within `guard`, then close the descriptor.
 
     If the file shrinks, the connection is aborted, because the Content-Length has already been sent.
     """
     try:
         os.lseek(descriptor, first, os.SEEK_SET)
-        while size:
-            data = await trio.to_thread.run_sync(
-                os.read, descriptor, min(size, _CHUNK), limiter=thread_limiter(container)
-            )
-            if not data:
-                raise NodeError("The file was truncated during the download. Try again")
-            size -= len(data)
-            yield data
+        async with guard:
+            while size:
+                data = await trio.to_thread.run_sync(
+                    os.read, descriptor, min(size, _CHUNK), limiter=thread_limiter(container)
+                )
+                if not data:
+                    raise NodeError("The file was truncated during the download. Try again")
+                size -= len(data)
+                yield data
     finally:
         await close(container, descriptor)
 

@@ -3,10 +3,11 @@
 Path resolution inside that root is confined by the runtime driver.
 """
 
+import os
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
 import trio
@@ -14,7 +15,7 @@ import trio
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
-from lxdnode.drivers.linux.files import Root
+from lxdnode.drivers.linux.files import TMPFS, Root, file_system_type
 from lxdnode.drivers.linux.idmap import IdMap, decode
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
@@ -85,6 +86,32 @@ async def write_to_memory(id: str, live: ContainerHandle, descriptor: int, chunk
 
     if await run_until(write, live.running.init.wait) != 0:
         raise DriverError("The file is kept in memory, and the container has reached its limits.memory or has stopped")
+
+
+@asynccontextmanager
+async def release_at_stop(
+    runner: Runner, id: str, live: ContainerHandle | None, descriptor: int
+) -> AsyncIterator[None]:
+    """Replace an open tmpfs file with an empty one if its container has a memory limit and stops during the block.
+
+    A stalled download would keep the whole tmpfs in memory, while the next start gets the full limit again.
+    """
+    done = trio.Event()
+
+    async def watch(init: Process) -> None:
+        await run_until(init.wait, done.wait)
+        if not done.is_set():
+            with suppress(OSError), os.fdopen(os.memfd_create("empty")) as empty:
+                last = os.dup(descriptor)  # Freeing the memory takes too long for the event loop.
+                os.dup2(empty.fileno(), descriptor, inheritable=False)
+                await close(id, last)
+
+    if live and has_memory_limit(live) and await run_blocking(id, file_system_type, descriptor) == TMPFS:
+        runner.start_task(watch, live.running.init)
+    try:
+        yield
+    finally:
+        done.set()
 
 
 async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.abc.Stream], Awaitable[None]]) -> None:
