@@ -8,9 +8,9 @@ from enum import Enum
 from lxdnode.api.request import ApiRequest
 from lxdnode.drivers.config import format_size
 from lxdnode.node.errors import Forbidden, TooLarge
-from lxdnode.node.projects import limits, restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE, get_project
-from lxdnode.node.projects.uploads import Upload
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
+from lxdnode.node.projects.uploads import Decompression, Upload
 
 
 class Permission(Enum):
@@ -89,16 +89,11 @@ def limit_upload(request: ApiRequest, chunks: AsyncIterator[bytes]) -> AsyncIter
     return _counted(chunks, upload, shutil.disk_usage(request.node.directory).free // 2)
 
 
-def max_backup_size(request: ApiRequest) -> int | None:
-    """Return the bytes to which a restricted client's backup may decompress, or None if there is no limit.
-
-    Snapshots count towards no limit, so there is none in a project that allows them.
-    """
-    view = request.node.store.view()
-    if request.caller.is_admin or restrictions.allows(view, request.project, restrictions.SNAPSHOTS):
+def limit_decompression(request: ApiRequest) -> Decompression | None:
+    """Return the bound on the decompressed size of a restricted client's backup, or None for an administrator."""
+    if request.caller.is_admin:
         return None
-    disk = limits.configured(get_project(view, request.project)).get(limits.DISK)
-    return disk and 2 * disk  # Leave room for tar's headers.
+    return Decompression(request.node.store.view(), request.project, request.services.containers.backups.directory)
 
 
 async def _counted(chunks: AsyncIterator[bytes], upload: Upload, limit: int) -> AsyncIterator[bytes]:

@@ -30,6 +30,8 @@ _ENVIRONMENT = {"PATH": PATH, "XZ_DEFAULTS": "--memlimit-decompress=256MiB"}
 """An xz or lzma file can demand up to 4 GiB for decompression. The highest preset needs 65 MiB."""
 _MEMORY_LIMIT = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4, 1 << 30)
 """Memory limit in bytes per process. tar buffers names of any length, and rsync keeps all names that it receives."""
+TAR_MEMORY = (512 + 8 * (os.cpu_count() or 1)) << 20
+"""The lower limit for reading a tarball, in which a huge name takes a few bytes. A decompressor has a stack per CPU."""
 _CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """CAP_SYS_ADMIN is only for the `trusted.*` xattrs of nested Docker. seccomp blocks its other uses."""
 _PROC = (
@@ -76,6 +78,7 @@ async def run(
     stdin: int | None = None,
     stdout: int | None = None,
     has_proc: bool = True,
+    memory: int | None = None,
 ) -> None:
     """Run a command in the sandbox and wait for it to exit.
 
@@ -85,12 +88,15 @@ async def run(
         stdin: File descriptor for input.
         stdout: File descriptor for output.
         has_proc: Mount /proc, which reveals facts about the host. Without it, glibc cannot `lchmod`.
+        memory: Bytes that each process may allocate, instead of the default.
 
     Raises:
         DriverError: The command failed.
     """
     name = " ".join(argv[:4])
-    async with running(*argv, name=name, reads=reads, writes=writes, stdin=stdin, stdout=stdout, has_proc=has_proc):
+    async with running(
+        *argv, name=name, reads=reads, writes=writes, stdin=stdin, stdout=stdout, has_proc=has_proc, memory=memory
+    ):
         pass
 
 
@@ -107,6 +113,7 @@ async def running(
     ioctls: Sequence[int] = (),
     denied: tuple[str, ...] = (),
     has_proc: bool = True,
+    memory: int | None = None,
 ) -> AsyncIterator[trio.Process]:
     """Run a command in the sandbox while the `async with` block streams its input and output.
 
@@ -120,7 +127,7 @@ async def running(
     bpf_filter = _only_ioctls([*_IOCTLS, *ioctls]) + _seccomp_filter(denied)
     with ExitStack() as opened:
         # Use a thread: a container can hold the lock of a directory on the path.
-        built = _sandbox_command(reads or {}, writes or {}, bpf_filter, has_proc)
+        built = _sandbox_command(reads or {}, writes or {}, bpf_filter, has_proc, memory)
         prefix, descriptors = await trio.to_thread.run_sync(lambda: opened.enter_context(built))
         fds = (*descriptors, *pass_fds)
         async with command.running(
@@ -131,14 +138,16 @@ async def running(
 
 @contextmanager
 def _sandbox_command(
-    reads: Mounts, writes: Mounts, bpf_filter: bytes, has_proc: bool
+    reads: Mounts, writes: Mounts, bpf_filter: bytes, has_proc: bool, memory: int | None = None
 ) -> Iterator[tuple[list[str], list[int]]]:
     """Yield the bubblewrap command prefix and the descriptors that it needs. `bpf_filter` is the seccomp filter."""
     command.require(_BWRAP[0])
     descriptors: list[int] = []
     # Ubuntu's profile for bwrap denies all capabilities to its children, also root's: tar could not set owners.
     unconfined = apparmor.without_profile("bwrap")
-    args = ["prlimit", f"--data={_MEMORY_LIMIT}", *unconfined, *_BWRAP, *(_PROC if has_proc else _EMPTY_PROC)]
+    # If many commands together exhaust the host's memory, the kernel must kill them, and not a container.
+    limits = ("choom", "-n", "1000", "--", "prlimit", f"--data={memory or _MEMORY_LIMIT}")
+    args = [*limits, *unconfined, *_BWRAP, *(_PROC if has_proc else _EMPTY_PROC)]
     with ExitStack() as opened:
 
         def add(descriptor: int) -> str:

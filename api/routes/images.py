@@ -187,7 +187,7 @@ async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response
         if is_snapshot:
             view, (name, _, snapshot) = request.node.store.view(), source.name.partition("/")
             snapshot_db.find(view, instance_db.find(view, source.project or request.project, name), snapshot)
-    image_db.check_compressor(body.compression_algorithm)
+    image_db.check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     return operation(_download(request, body) if source.type in ("image", "url") else _publish(request, body))
 
 

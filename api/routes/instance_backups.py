@@ -48,7 +48,7 @@ async def create_backup(request: ApiRequest) -> Response:
     body = await request.json(BackupsPost)
     name = body.name or backup_db.next_name(request.node.store.view(), container.id)
     backup_db.check_name(name)
-    check_compressor(body.compression_algorithm)
+    check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     backup = Record(
         name=name,
         created_at=datetime.now(UTC).timestamp(),

@@ -11,7 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
-from lxdnode.api.permissions import Permission, check_target_allowed, limit_upload, max_backup_size
+from lxdnode.api.permissions import Permission, check_target_allowed, limit_decompression, limit_upload
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
 from lxdnode.api.route import ApiBlueprint
@@ -255,7 +255,9 @@ async def _import(request: ApiRequest) -> Response:
     if member != request.node.member:
         return forward(request, member)
     upload = limit_upload(request, request.stream())
-    tarball = await importer.receive(request.services.containers.backups.directory, upload, max_backup_size(request))
+    tarball = await importer.receive(
+        request.services.containers.backups.directory, upload, limit_decompression(request)
+    )
     options = importer.ImportOptions(
         name=request.headers.get("x-lxd-name", ""),
         pool=request.headers.get("x-lxd-pool", ""),

@@ -56,7 +56,7 @@ async def create_volume_backup(request: ApiRequest) -> Response:
     name = body.name or volume_backups_db.next_name(view, volume)
     restrictions.check_action(view, request.project_for(VOLUMES_FEATURE), restrictions.BACKUPS)
     volume_backups_db.check_name_available(view, volume, name)
-    check_compressor(body.compression_algorithm)
+    check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     expires_at = expiry_seconds(body.expires_at) if body.expires_at else 0.0
     backup = Record(
         name=name, member=member, created_at=time.time(), expires_at=expires_at, volume_only=body.volume_only

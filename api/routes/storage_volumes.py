@@ -9,7 +9,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward
-from lxdnode.api.permissions import Permission, check_target_allowed, limit_upload, max_backup_size
+from lxdnode.api.permissions import Permission, check_target_allowed, limit_decompression, limit_upload
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -185,9 +185,12 @@ async def _import(request: ApiRequest) -> Response:
         return forward(request, member)
     backups, project = request.services.storage.backups, request.project_for(VOLUMES_FEATURE)
     upload = limit_upload(request, request.stream())
-    tarball = await importer.receive(request.services.containers.backups.directory, upload, max_backup_size(request))
+    tarball = await importer.receive(
+        request.services.containers.backups.directory, upload, limit_decompression(request)
+    )
     async with Rollback() as undo:
         undo.add("remove the upload", tarball.discard)
+        tarball.check_unsigned()
         name = request.headers.get("x-lxd-name", "")
         target, index = await backups.prepare_import(tarball.path, pool, project, name, requestor)
 

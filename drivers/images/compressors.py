@@ -24,6 +24,7 @@ _TAKES_VALUE = {
     "zstd": ("--threads", "--block-size"),
 }
 """The options whose value may be a separate word. After any other, the word would be the name of a file."""
+_MAX_CHEAP_LEVEL = {"lzma": 6, "xz": 6, "zstd": 19}
 _VALUE = re.compile(r"[A-Za-z0-9]+%?")
 
 
@@ -42,6 +43,13 @@ def check(name: str) -> None:
         raise ValueError(f'Invalid compression algorithm "{name}"')
     if program != "none" and shutil.which(program, path=sandbox.PATH) is None:
         raise ValueError(f'exec: "{program}": executable file not found in $PATH')
+
+
+def is_cheap(name: str) -> bool:
+    """Return whether a valid setting has at most a moderate level. Other options can take gigabytes, or never end."""
+    program, *options = name.split()
+    levels = range(_MAX_CHEAP_LEVEL.get(program, 9) + 1)
+    return set(options) <= {f"-{level}" for level in levels}
 
 
 def _are_options(program: str, words: list[str]) -> bool:

@@ -61,6 +61,11 @@ class Format:
     tar: str = ""
     squashfs: bool = False
 
+    @property
+    def memory(self) -> int | None:
+        """The sandbox's memory limit for reading this format."""
+        return None if self.squashfs else sandbox.TAR_MEMORY
+
     def matches(self, head: bytes) -> bool:
         """Return whether a file that begins with `head` has this format."""
         return any(head.startswith(magic, offset) for offset, magic in self.signatures)
@@ -113,7 +118,9 @@ async def check_split(image: Path, rootfs: Path | None) -> None:
     try:
         kind = detect(image)
         has_root = _SQUASHFS_HAS_ROOT if kind.squashfs else _HAS_ROOT
-        await sandbox.run("sh", "-c", _NO_TRAILING_DATA if rootfs else has_root, kind.tar, reads={"/image": image})
+        await sandbox.run(
+            "sh", "-c", _NO_TRAILING_DATA if rootfs else has_root, kind.tar, reads={"/image": image}, memory=kind.memory
+        )
         detect(rootfs or image)
     except DriverError as error:
         raise DriverError(message) from error
@@ -133,7 +140,15 @@ async def check_complete(archive: Path) -> None:
     # tar accepts a file that is cut between two members, which only a decompressor would notice.
     endings = "Block of NULs" if kind.extension == ".tar" else "Block of NULs|End of File"
     try:
-        await sandbox.run("bash", "-c", _ENDS_PROPERLY, _decompress_option(kind), endings, reads={"/image": archive})
+        await sandbox.run(
+            "bash",
+            "-c",
+            _ENDS_PROPERLY,
+            _decompress_option(kind),
+            endings,
+            reads={"/image": archive},
+            memory=kind.memory,
+        )
     except DriverError as error:
         raise DriverError(message) from error
 
@@ -194,7 +209,7 @@ async def _untar(archive: Path, kind: Format, target: Path) -> None:
     option = "--no-auto-compress" if plain else _decompress_option(kind)
     argv = ("tar", option, _RECORD_SIZE, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
     with open(plain.path if plain else archive, "rb") as source:  # noqa: ASYNC230 - only tar reads it
-        await sandbox.run(*argv, stdin=source.fileno(), writes={"/target": target})
+        await sandbox.run(*argv, stdin=source.fileno(), writes={"/target": target}, memory=kind.memory)
 
 
 def _decompress_option(kind: Format) -> str:

@@ -8,20 +8,21 @@ import hmac
 import os
 import subprocess
 import tempfile
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.config import format_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.storage import block_volume_files, tar_transfer
 
+Count = Callable[[int], None]
+"""Called with the size of each decompressed block before it is written. It raises to refuse the block."""
 INDEX, BACKUP_YAML = "backup/index.yaml", "backup/container/backup.yaml"
 HEADER = "backup/optimized_header.yaml"
 CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
@@ -220,7 +221,7 @@ async def read(archive: Path, member: str) -> bytes | None:
     try:
         # The file size limit kills tar if the member is too large. `--occurrence` stops it at the first match.
         argv = ("prlimit", f"--fsize={_TEXT_LIMIT}", "tar", option, "--occurrence=1", "-O", "-xf", "/archive", member)
-        await sandbox.run(*argv, reads={"/archive": archive}, stdout=out)
+        await sandbox.run(*argv, reads={"/archive": archive}, stdout=out, memory=sandbox.TAR_MEMORY)
         return os.pread(out, _TEXT_LIMIT, 0)
     except DriverError as error:
         if "Not found in archive" in str(error):
@@ -230,50 +231,52 @@ async def read(archive: Path, member: str) -> bytes | None:
         os.close(out)
 
 
-async def decompress(archive: Path, target: Path, max_size: int | None = None) -> Path:
+async def decompress(archive: Path, target: Path, count: Count | None = None) -> Path:
     """Decompress a tarball into `target` and return that path, or return `archive` if it is not compressed.
 
     This avoids decompressing it again for each volume.
 
     Raises:
-        DriverError: The data is corrupt, has more than `max_size` bytes, or would fill the disk.
+        DriverError: The data is corrupt or would fill the disk.
     """
     option = detect(archive).tar
     if option not in _DECOMPRESSORS:
         return archive
-    await _convert(archive, target, max_size, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force")
+    await _convert(archive, target, count, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force")
     return target
 
 
-async def convert_squashfs(archive: Path, max_size: int | None = None) -> None:
+async def convert_squashfs(archive: Path, count: Count | None = None) -> None:
     """Replace a backup in squashfs format with an uncompressed tarball. Other formats are left as they are.
 
     Raises:
-        DriverError: The data is corrupt, has more than `max_size` bytes, or would fill the disk.
+        DriverError: The data is corrupt or would fill the disk.
     """
     if not detect(archive).squashfs:
         return
     plain = archive.with_name(f"{archive.name}.tar")
     try:
-        await _convert(archive, plain, max_size, "sqfs2tar")
+        await _convert(archive, plain, count, "sqfs2tar")
         await trio.Path(plain).replace(archive)
     finally:
         large_files.unlink(plain)
 
 
-async def _convert(archive: Path, target: Path, max_size: int | None, *command: str) -> None:
-    space = os.statvfs(target.parent)
-    available = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
+async def _convert(archive: Path, target: Path, count: Count | None, *command: str) -> None:
+    reads = {"/archive": archive}
     with open_private(target) as descriptor:
-        argv = ("prlimit", f"--fsize={min(available, max_size or available)}", *command, "/archive")
-        try:
-            await sandbox.run(*argv, reads={"/archive": archive}, stdout=descriptor)
-        except DriverError:
-            if max_size and os.fstat(descriptor).st_size >= max_size:
-                raise DriverError(
-                    f"The backup unpacks to more than {format_size(max_size)}, which exceeds the project's disk limit"
-                ) from None
-            raise
+        if count is None:
+            space = os.statvfs(target.parent)
+            max_size = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
+            await sandbox.run("prlimit", f"--fsize={max_size}", *command, "/archive", reads=reads, stdout=descriptor)
+            return
+        async with (
+            await trio.open_file(descriptor, "wb", closefd=False) as file,
+            sandbox.running(*command, "/archive", name=command[0], reads=reads, stdout=subprocess.PIPE) as process,
+        ):
+            async for block in tar_transfer.blocks(process):
+                count(len(block))
+                await file.write(block)
 
 
 async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
@@ -284,7 +287,7 @@ async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]
     """
     argv = ("tar", *_LITERAL_NAMES, "--occurrence=1", "-xOf", "/archive", member)
     async with sandbox.running(
-        *argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE
+        *argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE, memory=sandbox.TAR_MEMORY
     ) as process:
         async for block in tar_transfer.blocks(process):
             yield bytes(block)
@@ -301,4 +304,13 @@ async def unpack(plain: Path, member: str, volume: Path, *, with_top: bool = Fal
     # tar skips a member whose whole name is stripped. The flag S leaves the targets of symlinks alone.
     rename = f"--transform=s,^{'/'.join(['[^/]*'] * depth)},.,S" if with_top else f"--strip-components={depth}"
     options = ("-p", *_ATTRIBUTES, rename, *_LITERAL_NAMES, "-C", "/volume")
-    await sandbox.run("tar", *options, "-xf", "/archive", member, reads={"/archive": plain}, writes={"/volume": volume})
+    await sandbox.run(
+        "tar",
+        *options,
+        "-xf",
+        "/archive",
+        member,
+        reads={"/archive": plain},
+        writes={"/volume": volume},
+        memory=sandbox.TAR_MEMORY,
+    )

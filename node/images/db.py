@@ -10,7 +10,7 @@ import msgspec
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images import compressors
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, TooLarge, not_found
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, TooLarge, not_found
 from lxdnode.node.images.records import (
     ALIAS_KIND,
     ALIASES,
@@ -35,13 +35,20 @@ _MAX_RECORD_SIZE = 256 << 10
 """
 
 
-def check_compressor(name: str) -> None:
-    """Raise Invalid if a compression algorithm is not supported. "" selects the server's default."""
+def check_compressor(name: str, *, is_admin: bool) -> None:
+    """Check the compression algorithm of a request. "" selects the server's default.
+
+    Raises:
+        Invalid: It is not supported.
+        Forbidden: It has options that only an administrator may use.
+    """
     try:
         if name:
             compressors.check(name)
     except ValueError:
         raise Invalid(f'Invalid compression algorithm "{name}"') from None
+    if name and not is_admin and not compressors.is_cheap(name):
+        raise Forbidden(f'A restricted client cannot compress with "{name}". Give at most a level, such as -6')
 
 
 def find(view: View, project: str, prefix: str, *, public_only: bool = False) -> tuple[str, Image]:

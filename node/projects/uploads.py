@@ -1,15 +1,19 @@
 """Bound the images and backups that a project is sending to this member, before they have records that count."""
 
+import shutil
 from collections import Counter
+from pathlib import Path
 
 from lxdnode.drivers.config import format_size
 from lxdnode.node.errors import TooLarge
-from lxdnode.node.projects import limits
+from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.projects.records import find_project
 from lxdnode.node.store.tables import View
 
 _received = Counter[str]()
 """Bytes of the unfinished uploads, by project."""
+_decompressed = Counter[str]()
+"""Bytes of the decompressed backups that are being imported, by project."""
 
 
 class Upload:
@@ -35,3 +39,40 @@ class Upload:
         """Stop counting the file. This can be repeated."""
         _received[self._project] -= self.size
         self.size = 0
+
+
+class Decompression:
+    """Counts a restricted client's decompressed backup in `directory` until `close`.
+
+    All of a project's together may take half of the free space. They must also fit into its `limits.disk`, unless it
+    allows snapshots, which count towards no limit.
+
+    Attributes:
+        has_disk_limit: The project limits its disk space, in total or in some pool.
+    """
+
+    def __init__(self, view: View, project: str, directory: Path) -> None:
+        record = find_project(view, project)
+        maximums = limits.configured(record) if record else {}
+        disk = None if restrictions.allows(view, project, restrictions.SNAPSHOTS) else maximums.get(limits.DISK)
+        self.has_disk_limit = limits.DISK in map(limits.general_limit, maximums)
+        self._limit = disk and 2 * disk  # Leave room for tar's headers.
+        self._project = project
+        self._directory = directory
+        self._size = 0
+
+    def add(self, size: int) -> None:
+        """Count `size` more bytes, or raise TooLarge."""
+        total = _decompressed[self._project] + size
+        subject = "The backup, with the others that the project is importing, unpacks to more than"
+        if self._limit is not None and total > self._limit:
+            raise TooLarge(f"{subject} {format_size(self._limit)}, which exceeds the project's disk limit")
+        if total > shutil.disk_usage(self._directory).free:  # As much must stay free as the project has taken.
+            raise TooLarge(f"{subject} half of this member's free disk space")
+        self._size += size
+        _decompressed[self._project] = total
+
+    def close(self) -> None:
+        """Stop counting the backup. This can be repeated."""
+        _decompressed[self._project] -= self._size
+        self._size = 0

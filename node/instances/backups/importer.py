@@ -20,7 +20,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.zfs.driver import Zfs
-from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import import_policy, signing
@@ -33,6 +33,7 @@ from lxdnode.node.instances.validation import default_profile, find_profiles_for
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS, Subvolume
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.projects.uploads import Decompression
 from lxdnode.node.state import Node
 from lxdnode.node.storage.optimized_transfer import BACKEND
 from lxdnode.node.storage.records import POOLS
@@ -51,17 +52,30 @@ class Tarball:
 
     path: Path
     index: Index
-    max_size: int | None = None
+    limit: Decompression | None = None
 
     def discard(self) -> None:
         """Remove the tarball and its decompressed copy."""
         large_files.unlink(self.path)
         large_files.unlink(self.decompressed_path)
+        if self.limit:
+            self.limit.close()
+
+    def check_unsigned(self) -> None:
+        """Raise Forbidden if the backup could evade a disk limit unless this cluster has created it.
+
+        Send streams are received under no quota, and a few bytes of one can allocate or clone terabytes.
+        """
+        if self.index.optimized and self.limit and self.limit.has_disk_limit:
+            raise Forbidden(
+                "A project with a disk limit can import an optimized backup only if this cluster exported it. "
+                "Export it again without --optimized-storage"
+            )
 
     async def decompress(self) -> Path:
         """Return the path of the uncompressed tarball, decompressing it first if necessary."""
         with interruptible():
-            return await archive.decompress(self.path, self.decompressed_path, self.max_size)
+            return await archive.decompress(self.path, self.decompressed_path, self.limit.add if self.limit else None)
 
     @property
     def decompressed_path(self) -> Path:
@@ -69,11 +83,11 @@ class Tarball:
         return self.path.with_name(f"{self.path.name}.plain")
 
 
-async def receive(directory: Path, chunks: AsyncIterator[bytes], max_size: int | None = None) -> Tarball:
+async def receive(directory: Path, chunks: AsyncIterator[bytes], limit: Decompression | None = None) -> Tarball:
     """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
 
     Args:
-        max_size: Bytes that the decompressed tarball may have, if they are limited.
+        limit: The bound on the decompressed tarball, if a restricted client sends it.
 
     Raises:
         Invalid: The upload is not a backup.
@@ -82,16 +96,17 @@ async def receive(directory: Path, chunks: AsyncIterator[bytes], max_size: int |
     path = directory / f".import-{uuid.uuid4()}"
     try:
         await _write(path, chunks)
-        await archive.convert_squashfs(path, max_size)
+        await archive.convert_squashfs(path, limit.add if limit else None)
         text = await archive.read(path, archive.INDEX)
         if text is None:
             raise Invalid("Backup is missing index.yaml")
-        return Tarball(path, await compute(backup_format.read_index, text), max_size)
-    except DriverError as error:
+        return Tarball(path, await compute(backup_format.read_index, text), limit)
+    except BaseException as error:
         large_files.unlink(path)
-        raise Invalid(str(error)) from None
-    except BaseException:
-        large_files.unlink(path)
+        if limit:
+            limit.close()
+        if isinstance(error, DriverError):
+            raise Invalid(str(error)) from None
         raise
 
 
@@ -139,7 +154,7 @@ async def restore(
         description, saved, snapshots = await _read_metadata(tarball)
         plain = await tarball.decompress()
         if not options.trusted:
-            await _check_privileges(view, options.project, index, [saved, *snapshots], plain)
+            await _check_privileges(view, options.project, tarball, [saved, *snapshots], plain)
         pool = (
             view.get_by_name(POOLS, options.pool)[1].name
             if options.pool
@@ -162,10 +177,13 @@ async def restore(
         tarball.discard()
 
 
-async def _check_privileges(view: View, project: str, index: Index, saved: list[BackupInstance], plain: Path) -> None:
-    """Refuse a backup that grants privileges on the host, unless it is an unmodified export of this cluster."""
+async def _check_privileges(
+    view: View, project: str, tarball: Tarball, saved: list[BackupInstance], plain: Path
+) -> None:
+    """Refuse a backup that grants privileges or evades a limit, unless it is an unmodified export of this cluster."""
     try:
-        await compute(import_policy.check_backup, view, project, index, saved)
+        await compute(import_policy.check_backup, view, project, tarball.index, saved)
+        tarball.check_unsigned()
     except NodeError:  # Only now is it worth reading the whole file to verify the signature.
         key = signing.get_key(view)
         if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):

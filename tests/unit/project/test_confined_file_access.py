@@ -46,6 +46,7 @@ ALLOWED_CALLS = {
     "drivers/storage/archive.py: file.write_bytes": _OWN,
     "drivers/storage/archive.py: open": _TARBALL,
     "drivers/storage/archive.py: os.open": _TARBALL,
+    "drivers/storage/archive.py: trio.open_file": _TARBALL,
     "drivers/storage/block_volume_files.py: os.open": _OWN,
     "drivers/storage/btrfs/backing_filesystem.py: run": "the file system of a pool",
     "drivers/storage/btrfs/driver.py: run": "mount and umount of a pool, and what holds its volumes",
