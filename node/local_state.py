@@ -6,13 +6,16 @@ a small file that is replaced atomically and synced.
 
 import ctypes
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 import structlog
+import trio
 
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.node.errors import error_message, is_internal_error
@@ -63,63 +66,102 @@ def log_recovery_errors(**about: str) -> Iterator[None]:
 N = TypeVar("N", bound=msgspec.Struct)
 
 
+@dataclass(frozen=True)
+class _Change:
+    content: bytes | None
+    done: trio.Event
+
+
 class LocalState:
     """Host-local state, stored as msgpack files named KIND/NAME in a directory.
 
-    Calls are synchronous: an entry is a few hundred bytes, and the following work depends on its one disk sync (0.3
-    ms).
+    A sync can take seconds while a guest or a client keeps the disk busy, so files are changed in a thread. To other
+    tasks a change is still atomic: they see it at once, the changes of an entry reach the disk in the order of their
+    calls, and cancellation does not interrupt them.
     """
 
-    def __init__(self, directory: Path, before_change: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, directory: Path, before_change: Callable[[], Awaitable[None]] | None = None) -> None:
         """Open the local state directory and delete partially written files. Only the daemon may do this.
 
         Args:
-            before_change: Called before any entry is written or deleted.
+            before_change: Awaited before any entry is written or deleted.
         """
         self._directory = directory
         self._before_change = before_change
+        self._changes: dict[tuple[str, str], _Change] = {}
+        """The latest unfinished change of each entry, by kind and name."""
         for unfinished in directory.glob("*/.*"):
             unfinished.unlink()
 
-    def put(self, kind: str, name: str, value: msgspec.Struct) -> None:
+    async def put(self, kind: str, name: str, value: msgspec.Struct) -> None:
         """Atomically and durably write a local state entry, replacing any previous one."""
-        self._before_change()
-        directory = self._directory / kind
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary, final = directory / f".{name}", directory / name
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(msgspec.msgpack.encode(value))
-            file.flush()
-            os.fdatasync(file.fileno())
-        temporary.rename(final)
-        sync_directory(directory)
+        content = msgspec.msgpack.encode(value)
+        await self._change(kind, name, content, partial(_write, content=content))
 
     def get(self, kind: str, name: str, type: type[N]) -> N | None:
         """Return the local state entry with the given kind and name, or None."""
-        try:
-            return msgspec.msgpack.decode((self._directory / kind / name).read_bytes(), type=type)
-        except FileNotFoundError:
-            return None
+        content = self._read(kind, name)
+        return None if content is None else msgspec.msgpack.decode(content, type=type)
 
     def names(self, kind: str) -> list[str]:
         """Return the sorted names of all local state entries of one kind."""
         directory = self._directory / kind
-        return sorted(path.name for path in directory.iterdir() if path.name[0] != ".") if directory.exists() else []
+        exists = {path.name: path.name[0] != "." for path in directory.iterdir()} if directory.exists() else {}
+        exists |= {key[1]: change.content is not None for key, change in self._changes.items() if key[0] == kind}
+        return sorted(name for name in exists if exists[name])
 
     def all(self, kind: str, type: type[N]) -> Iterator[tuple[str, N]]:
         """Yield (name, value) for every local state entry of one kind, sorted by name."""
         for name in self.names(kind):
-            yield name, msgspec.msgpack.decode((self._directory / kind / name).read_bytes(), type=type)
+            if (value := self.get(kind, name, type)) is not None:
+                yield name, value
 
-    def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
+    async def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
         """Delete a local state entry if it exists.
 
         Without `durably`, the entry may reappear after a power failure and be processed again. Set it if repeating the
         work would destroy newer data.
         """
-        if not (path := self._directory.joinpath(kind, name)).exists():
-            return
-        self._before_change()
-        path.unlink(missing_ok=True)
-        if durably:
-            sync_directory(self._directory / kind)
+        if (kind, name) in self._changes or self._directory.joinpath(kind, name).exists():
+            await self._change(kind, name, None, partial(_remove, durably=durably))
+
+    def _read(self, kind: str, name: str) -> bytes | None:
+        if change := self._changes.get((kind, name)):
+            return change.content
+        try:
+            return (self._directory / kind / name).read_bytes()
+        except FileNotFoundError:
+            return None
+
+    async def _change(self, kind: str, name: str, content: bytes | None, apply: Callable[[Path], None]) -> None:
+        previous = self._changes.get((kind, name))
+        change = _Change(content, trio.Event())
+        self._changes[kind, name] = change
+        try:
+            with trio.CancelScope(shield=True):
+                if previous:
+                    await previous.done.wait()
+                if self._before_change:
+                    await self._before_change()
+                await trio.to_thread.run_sync(apply, self._directory / kind / name)
+        finally:
+            change.done.set()
+            if self._changes[kind, name] is change:
+                del self._changes[kind, name]
+
+
+def _write(path: Path, content: bytes) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    temporary = path.with_name(f".{path.name}")
+    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fdatasync(file.fileno())
+    temporary.rename(path)
+    sync_directory(path.parent)
+
+
+def _remove(path: Path, durably: bool) -> None:
+    path.unlink(missing_ok=True)
+    if durably:
+        sync_directory(path.parent)

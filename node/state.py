@@ -202,7 +202,7 @@ class Node:
     @cached_property
     def local_state(self) -> LocalState:
         """Durable state of this host that is not replicated."""
-        return LocalState(self.directory / "notes", self.watermark.advance_blocking)
+        return LocalState(self.directory / "notes", self.watermark.advance)
 
     @cached_property
     def watermark(self) -> WatermarkWriter:

@@ -130,13 +130,13 @@ class ClusterLeave:
 
     async def _reset(self) -> None:
         node, membership = self._node, self._membership
-        node.local_state.put(_DEPARTURES, membership, _ResetIntent())
+        await node.local_state.put(_DEPARTURES, membership, _ResetIntent())
         await self._resources.remove_all_from_host()
         fresh = await self._sessions.start_standalone(node.client_keypair, node.settings.addresses())
         await self._sessions.adopt(fresh)
         self._switch_raft_node(fresh.log, FIRST_MEMBER_ID)
         self._sessions.delete_inactive()
-        node.local_state.delete(_DEPARTURES, membership)
+        await node.local_state.delete(_DEPARTURES, membership)
 
     async def _become_standalone(self) -> None:
         """Replace the database with that of a new cluster in which this server is the only member.
@@ -158,7 +158,7 @@ class ClusterLeave:
         fresh = await self._sessions.start_from(
             lambda target: recovery.start_new_epoch(target, contents, epoch, change)
         )
-        self._resources.containers.keep_unknown(View(fresh.log.state))
+        await self._resources.containers.keep_unknown(View(fresh.log.state))
         if node.watermark.is_ahead:
             self._sessions.mark_stale()
         await self._sessions.adopt(fresh)

@@ -320,7 +320,7 @@ class Recovery:
     async def _adopt(self, session: RaftSession, contents: Contents, requested: list[str]) -> RecoveryResult:
         """Switch this member to the database of the new epoch, and keep the previous one."""
         node, epoch = self._node, session.log.identity.epoch
-        self._resources.containers.keep_unknown(View(session.log.state))
+        await self._resources.containers.keep_unknown(View(session.log.state))
         if node.watermark.is_ahead:
             self._sessions.mark_stale()
         await self._sessions.adopt(session)

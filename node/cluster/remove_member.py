@@ -117,9 +117,9 @@ class MemberRemovals:
             staying = node.members.reachable() - {departing.number}  # An offline member may be the next to be removed.
             member_db.check_upgraded(member for member in member_db.members(view) if member.number in staying)
         async with node.locks.hold("removal", name):
-            node.local_state.put(_REMOVALS, str(departing.number), _RemovalIntent())
+            await node.local_state.put(_REMOVALS, str(departing.number), _RemovalIntent())
             await self._remove(departing, force, requestor)
-            node.local_state.delete(_REMOVALS, str(departing.number))
+            await node.local_state.delete(_REMOVALS, str(departing.number))
 
     async def _remove(self, departing: Member, force: bool, requestor: str) -> None:
         reset = None
@@ -183,7 +183,7 @@ class MemberRemovals:
             logger.warning("failed to roll back a member removal, will retry", member=number, error=str(error))
             self._rollback_failed.set()
         else:
-            self._node.local_state.delete(_REMOVALS, str(number))
+            await self._node.local_state.delete(_REMOVALS, str(number))
 
     async def run_cleanup(self, raft: RaftNode) -> None:
         """Roll back unfinished removals begun on this member, and clean up after removed members, until cancelled."""

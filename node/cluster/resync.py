@@ -78,7 +78,7 @@ async def persist_membership(local_state: LocalState, raft: RaftNode) -> None:
         while True:
             pause = inf
             try:
-                _save_membership(local_state, raft)
+                await _save_membership(local_state, raft)
             except OSError as error:  # A full disk must not crash the daemon.
                 logger.warning("failed to save the list of cluster members, will retry", error=str(error))
                 pause = WRITE_RETRY_INTERVAL
@@ -86,14 +86,14 @@ async def persist_membership(local_state: LocalState, raft: RaftNode) -> None:
                 await anext(changes)
 
 
-def _save_membership(local_state: LocalState, raft: RaftNode) -> None:
+async def _save_membership(local_state: LocalState, raft: RaftNode) -> None:
     view, identity = View(raft.state), raft.identity
     if not is_clustered(view):
-        local_state.delete(KIND, NAME)
+        await local_state.delete(KIND, NAME)
         return
     membership = SavedMembership(identity, peer_infos(members(view)))
     if local_state.get(KIND, NAME, SavedMembership) != membership:
-        local_state.put(KIND, NAME, membership)
+        await local_state.put(KIND, NAME, membership)
 
 
 def load_membership(local_state: LocalState) -> SavedMembership | None:
@@ -173,7 +173,7 @@ class Resync:
                     if other.number not in self._responses:
                         nursery.start_soon(self._query_member, other)
             if self._responses and not any(self._responses.values()):
-                LocalState(self._directory / "notes").delete(KIND, NAME)
+                await LocalState(self._directory / "notes").delete(KIND, NAME)
                 raise Removed
             for other in self._membership.members:
                 if start := self._responses.get(other.number):

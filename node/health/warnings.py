@@ -185,7 +185,7 @@ class Warnings:
             if (warnings := dict(self._warnings)) == self._saved:
                 return
             try:
-                await trio.to_thread.run_sync(self._file.put, _KIND, _NAME, _Saved(warnings))
+                await self._file.put(_KIND, _NAME, _Saved(warnings))
             except OSError as error:
                 logger.warning("failed to save the warnings", error=str(error))
             else:

@@ -73,7 +73,7 @@ class Images:
                 with log_recovery_errors(image=fingerprint):
                     if self.local_files(fingerprint) is None:
                         remove(self.directory, fingerprint)
-                    self._node.local_state.delete(_INTENTS, fingerprint)
+                    await self._node.local_state.delete(_INTENTS, fingerprint)
 
     # Cluster membership changes
 
@@ -197,7 +197,7 @@ class Images:
         fingerprint, member = incoming.fingerprint, self._node.member
         db.check_size(image)
         db.check_same_files(self._node.store.view(), fingerprint, image)
-        self._publish_files(incoming)
+        await self._publish_files(incoming)
         is_new = True
         try:
             await self._transact(
@@ -215,17 +215,17 @@ class Images:
         except (Forbidden, NotFound):  # The project is gone, or does not allow the image.
             if self.local_files(fingerprint) is None:
                 remove(self.directory, fingerprint)
-            self._node.local_state.delete(_INTENTS, fingerprint)
+            await self._node.local_state.delete(_INTENTS, fingerprint)
             raise
-        self._node.local_state.delete(_INTENTS, fingerprint)
+        await self._node.local_state.delete(_INTENTS, fingerprint)
         return is_new
 
-    def _publish_files(self, incoming: IncomingImage) -> ImageFiles:
+    async def _publish_files(self, incoming: IncomingImage) -> ImageFiles:
         """Rename a received image's files to their final names, after writing a crash recovery record.
 
         The record stays until the database shows that this member has the image.
         """
-        self._node.local_state.put(_INTENTS, incoming.fingerprint, ImageIntent())
+        await self._node.local_state.put(_INTENTS, incoming.fingerprint, ImageIntent())
         return incoming.publish()
 
     async def ensure_local(self, fingerprint: str) -> ImageFiles:
@@ -272,7 +272,7 @@ class Images:
                         await self._copy(holder, fingerprint, part, incoming)
                     await incoming.finish()
                     incoming.check(fingerprint)
-                    image_files = self._publish_files(incoming)
+                    image_files = await self._publish_files(incoming)
                 break
             except NodeError as error:
                 logger.warning(
@@ -296,9 +296,9 @@ class Images:
             )
         except NotFound:  # It was deleted during the fetch.
             remove(self.directory, fingerprint)
-            self._node.local_state.delete(_INTENTS, fingerprint)
+            await self._node.local_state.delete(_INTENTS, fingerprint)
             raise
-        self._node.local_state.delete(_INTENTS, fingerprint)
+        await self._node.local_state.delete(_INTENTS, fingerprint)
         return image_files
 
     def _sources(self, fingerprint: str) -> list[int]:

@@ -177,7 +177,7 @@ class CheckpointDriver(Protocol):
     async def delete(self, id: str) -> None:
         """Delete an instance's checkpoint, if it has one."""
 
-    def clear_intent(self, id: str) -> None:
+    async def clear_intent(self, id: str) -> None:
         """Delete a checkpoint's crash recovery record, once the checkpoint's outcome is in the database."""
 
     async def recover(self, running: Collection[str]) -> None:

@@ -112,7 +112,7 @@ def containers_with_intents(local_state: LocalState) -> set[str]:
     return pending | {intent.container for _, intent in local_state.all(SNAPSHOTS, SnapshotIntent)}
 
 
-def drop_taken_over_intents(local_state: LocalState, view: View, member: int) -> None:
+async def drop_taken_over_intents(local_state: LocalState, view: View, member: int) -> None:
     """Delete the crash recovery records of containers taken over while this member was offline.
 
     The containers' volumes have changed since. Move and checkpoint records are kept, because their data is on this
@@ -122,7 +122,7 @@ def drop_taken_over_intents(local_state: LocalState, view: View, member: int) ->
     pending += [(SNAPSHOTS, id, intent.container) for id, intent in local_state.all(SNAPSHOTS, SnapshotIntent)]
     for kind, name, id in pending:
         if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
-            local_state.delete(kind, name, durably=True)
+            await local_state.delete(kind, name, durably=True)
 
 
 def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) -> None:

@@ -115,7 +115,7 @@ class Lifecycle:
                     request=request,
                     undo=undo,
                 )
-        self.root_volumes.clear_intent(id)
+        await self.root_volumes.clear_intent(id)
         if kept := [str(setting) for setting in unsupported_keys.find(container.config, container.devices)]:
             logger.warning("container was created with unsupported keys", container=container.qualified_name, keys=kept)
         if isinstance(origin, ImageSource):
@@ -151,7 +151,7 @@ class Lifecycle:
         async with self.queued(id, "update"), self.runner.update_lock(id):
             await self._check_raw(instance := self._get(id), change)
             name, store = instance.qualified_name, self._node.store
-            with self.root_volumes.resizing(instance, change(instance)):
+            async with self.root_volumes.resizing(instance, change(instance)):
                 old, new = await store.transact(
                     write, requestor=requestor, request=f"update container {name}", waits=True, pure=True
                 )
@@ -433,7 +433,7 @@ class Lifecycle:
         finally:
             live.busy = live.ended.is_set()
         await self.runner.reports.report(id, STOPPED, "instance-stopped", stateful=True)
-        self.runner.checkpoints.clear_intent(id)
+        await self.runner.checkpoints.clear_intent(id)
 
     async def shut_down(self, id: str, live: ContainerHandle, timeout: int) -> None:
         """Ask a container to shut down cleanly, and wait until it has stopped.

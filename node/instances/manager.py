@@ -102,7 +102,7 @@ class ContainerManager:
             self.boot.done.set()
 
     async def _recover(self, nursery: trio.Nursery) -> None:
-        drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
+        await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
         for finish in (
             self._storage.recover,
             self.runner.rootfs_shifter.recover,
@@ -147,7 +147,7 @@ class ContainerManager:
                 db.delete_records(tx, id)
         failover_db.remove_member(tx, number)
 
-    def keep_unknown(self, view: View) -> None:
+    async def keep_unknown(self, view: View) -> None:
         """Delete the volume and move recovery records of containers that the incoming database `view` lacks.
 
         Otherwise crash recovery would treat those containers as deleted and remove their volumes.
@@ -155,7 +155,7 @@ class ContainerManager:
         for kind in (MOVES, VOLUMES):
             for id in self._node.local_state.names(kind):
                 if view.get(CONTAINERS, id) is None:
-                    self._node.local_state.delete(kind, id, durably=True)
+                    await self._node.local_state.delete(kind, id, durably=True)
 
     def schedule_maas_cleanup(self, before: View) -> None:
         """Schedule the removal of the MAAS devices of removed members' containers, which their members cannot do.

@@ -138,7 +138,7 @@ class ProfileChanges:
         size = _root_size(record)
         is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
         if is_resized:  # After a failure, some containers have the new size, even if the profile is changed back.
-            self._save_applied_size(profile, _MIXED)
+            await self._save_applied_size(profile, _MIXED)
         local = [(id, one) for id, one in local_containers(self._node.log).items() if profile in one.profiles]
         async for id, container in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
@@ -155,7 +155,7 @@ class ProfileChanges:
         if failed:
             raise NodeError("\n".join(failed))
         if is_resized:
-            self._save_applied_size(profile, size)
+            await self._save_applied_size(profile, size)
         self._mark_applied(profile, record)
 
     def _mark_applied(self, profile: str, record: Profile | None) -> None:
@@ -171,12 +171,12 @@ class ProfileChanges:
         await (update.wait() if update else self._runner.apply(instance.id))
         self._runner.maas.schedule_sync(instance, replace(instance, devices=old.devices if old else {}))
 
-    def _save_applied_size(self, profile: str, size: str) -> None:
+    async def _save_applied_size(self, profile: str, size: str) -> None:
         if size:
             self._sized.add(profile)
-            self._node.local_state.put(_SIZES, profile, _Size(size))
+            await self._node.local_state.put(_SIZES, profile, _Size(size))
         else:
-            self._node.local_state.delete(_SIZES, profile)
+            await self._node.local_state.delete(_SIZES, profile)
             self._sized.discard(profile)
 
 

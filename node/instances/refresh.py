@@ -177,13 +177,13 @@ class Refreshes:
     ) -> None:
         """Run `stage` to fill the pending snapshots of an intent record, then make them the container's."""
         async with Rollback() as undo:
-            self._node.local_state.put(REFRESHES, id, intent)
+            await self._node.local_state.put(REFRESHES, id, intent)
             undo.add("delete the received data", self._clean_up, id, intent)
             await stage()
             await self._check_commit(id, intent)
             point_of_no_return()
             self._node.store.check_quorum()
-        self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
+        await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
         await self._finish(id, requestor)
 
     async def _check_commit(self, id: str, intent: RefreshIntent) -> None:
@@ -241,7 +241,7 @@ class Refreshes:
         if (intent := self._node.local_state.get(REFRESHES, id, RefreshIntent)) is None:
             return
         if self._node.store.view().get(CONTAINERS, id) is None:
-            self._node.local_state.delete(REFRESHES, id)
+            await self._node.local_state.delete(REFRESHES, id)
             return
         try:
             if intent.is_complete:
@@ -283,14 +283,14 @@ class Refreshes:
     async def _clean_up(self, id: str, intent: RefreshIntent) -> None:
         """Delete the stage, the snapshots that are still pending, and the intent record of a refresh."""
         if intent.is_complete:  # The commit cannot be repeated without the stage.
-            self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=False))
+            await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=False))
         await self._stage(intents.current(self._node, id), intent).clean_up()
         self._has_replaced_files.set()
         forget = partial(self._node.delete_records, request="delete record of snapshot")
         for key in (*intent.gained, intent.stage):
             if (snapshot := self._node.store.view().get(SNAPSHOTS, key, id)) and snapshot.phase == "pending":
                 await self._delete_snapshot(id, key, forget)
-        self._node.local_state.delete(REFRESHES, id)
+        await self._node.local_state.delete(REFRESHES, id)
 
     async def _delete_snapshot(
         self, id: str, key: str, commit: Callable[[Callable[[Tx], None]], Awaitable[None]]

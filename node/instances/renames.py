@@ -75,7 +75,7 @@ class Renames:
             )
             async with self._runner.maas.changing(instance, renamed):
                 await write(partial(db.rename, id=id, new=name, project=project), undo=undo)
-        self._root_volumes.clear_intent(id)
+        await self._root_volumes.clear_intent(id)
 
     async def retry_rollback(self, id: str) -> None:
         """Retry the rollback of a failed rename. The caller must hold the container's lock."""

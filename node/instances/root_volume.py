@@ -4,8 +4,8 @@ Each change writes an intent record first, so that it can be completed or rolled
 not write to the database.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -60,9 +60,9 @@ class RootVolumes:
         self._storage = storage
         self._runner = runner
 
-    def clear_intent(self, id: str) -> None:
+    async def clear_intent(self, id: str) -> None:
         """Delete a root volume's crash recovery record after its operation completed or was rolled back."""
-        self._node.local_state.delete(VOLUMES, id)
+        await self._node.local_state.delete(VOLUMES, id)
 
     async def create(self, instance: Expanded, origin: ContainerSource) -> tuple[Snapshot, ...]:
         """Create a container's root volume from its source, and return the snapshots created with it.
@@ -89,7 +89,7 @@ class RootVolumes:
             self._node.store.dry_run(lambda tx: db.mark_created(tx, instance.id, created_snapshots[:1], {}, {}))
         for snapshot in snapshots:
             await self._storage.snapshots.check_no_orphan(container.pool, instance.qualified_name, snapshot)
-        self._node.local_state.put(
+        await self._node.local_state.put(
             VOLUMES, instance.id, VolumeIntent("create", container.pool, instance.qualified_name, snapshots=snapshots)
         )
         await self.remove_stale_logs(instance.qualified_name)
@@ -152,8 +152,8 @@ class RootVolumes:
             fill = partial(unpack, f"{archive.SNAPSHOTS}/{snapshot.name}")
             await self._storage.snapshots.fill(pool, name, snapshot.name, fill, size)
 
-    @contextmanager
-    def resizing(self, instance: Expanded, wanted: Mapping[str, Any]) -> Iterator[None]:
+    @asynccontextmanager
+    async def resizing(self, instance: Expanded, wanted: Mapping[str, Any]) -> AsyncIterator[None]:
         """Keep a crash recovery record during the block if a container update may resize the root disk.
 
         The database is updated before the volume, so a crash in between needs recovery.
@@ -166,13 +166,13 @@ class RootVolumes:
             return
         if self.has_pending_rename(instance.id):  # A container has only one volume intent record.
             raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
-        self._node.local_state.put(
+        await self._node.local_state.put(
             VOLUMES, instance.id, VolumeIntent("resize", instance.container.pool, instance.qualified_name)
         )
         try:
             yield
         finally:
-            self.clear_intent(instance.id)
+            await self.clear_intent(instance.id)
 
     async def check_fits(self, instance: Expanded, files: Volume | None = None) -> None:
         """Raise Forbidden if a container's project has a disk limit and its files exceed its root disk's size.
@@ -243,7 +243,7 @@ class RootVolumes:
         """Delete a container's local data, including all snapshots and backups."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         await self.remove(container, self.snapshot_names(id))
-        self._runner.rootfs_shifter.clear_intent(id)
+        await self._runner.rootfs_shifter.clear_intent(id)
 
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""
@@ -281,7 +281,7 @@ class RootVolumes:
 
         The caller must call `clear_intent` afterwards.
         """
-        self._node.local_state.put(VOLUMES, id, VolumeIntent("rename", pool, old, new))
+        await self._node.local_state.put(VOLUMES, id, VolumeIntent("rename", pool, old, new))
         await self._storage.rename_container(pool, old, new)
         for snapshot in self.snapshot_names(id):
             await self._storage.snapshots.rename(pool, (old, snapshot), (new, snapshot))
@@ -299,7 +299,7 @@ class RootVolumes:
         """
         if (intent := self._node.local_state.get(VOLUMES, id, VolumeIntent)) and intent.work == "rename":
             await self._recover_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
-            self.clear_intent(id)
+            await self.clear_intent(id)
 
     async def recover_snapshot_rename(self, id: str) -> None:
         """Recover an interrupted snapshot rename by giving the snapshot volume the name in the database."""
@@ -315,7 +315,7 @@ class RootVolumes:
                 await self._storage.snapshots.recover_rename(
                     owner.pool, (owner.qualified_name, stale_name), (owner.qualified_name, snapshot.name)
                 )
-        self._node.local_state.delete(intents.SNAPSHOTS, id, durably=True)
+        await self._node.local_state.delete(intents.SNAPSHOTS, id, durably=True)
 
     async def recover(self) -> list[str]:
         """Recover volume operations that a daemon crash interrupted.
@@ -329,7 +329,7 @@ class RootVolumes:
         for id, intent in list(self._node.local_state.all(VOLUMES, VolumeIntent)):
             with log_recovery_errors(container=id):
                 await self._recover_intent(id, intent, view.get(CONTAINERS, id))
-                self.clear_intent(id)
+                await self.clear_intent(id)
         local = [(id, container) for id, container in view.all(CONTAINERS) if container.member == self._node.member]
         pending = [id for id, container in local if container.phase == "pending"]
         for id, container in local:

@@ -195,7 +195,8 @@ class Endpoints:
         Older versions used one key for both on the first member. Every current and removed member has that key and
         could impersonate this member, even after the cluster certificate is replaced.
         """
-        node, shared = self._node, self._record_shared_keys()
+        node = self._node
+        shared = await self._record_shared_keys()
         while member_db.is_clustered(node.store.view()) and shared & self._own_keys():
             before = self._member_ids()
             try:
@@ -211,7 +212,7 @@ class Endpoints:
                 )
                 return
 
-    def _record_shared_keys(self) -> set[str]:
+    async def _record_shared_keys(self) -> set[str]:
         """Record and return the fingerprints of this member's keys that other members also hold."""
         node = self._node
         shared = set(node.local_state.names(_SHARED))
@@ -222,7 +223,7 @@ class Endpoints:
             if any(pair and keypair.have_same_key(pair.certificate, node.client_keypair.certificate) for pair in pairs):
                 shared.add(node.client_keypair.fingerprint)
                 with suppress(OSError):  # A full disk must not crash the daemon.
-                    node.local_state.put(_SHARED, node.client_keypair.fingerprint, _Shared())
+                    await node.local_state.put(_SHARED, node.client_keypair.fingerprint, _Shared())
         return shared
 
     def _own_keys(self) -> set[str]:

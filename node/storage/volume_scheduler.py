@@ -61,7 +61,7 @@ class VolumeScheduler:
             and restrictions.allows(view, volume.project, restrictions.SNAPSHOTS)
         }
         for id in set(self._node.local_state.names(CURSORS)) - scheduled.keys():
-            self._node.local_state.delete(CURSORS, id)
+            await self._node.local_state.delete(CURSORS, id)
         async for id, volume in Sliced(scheduled.items()):
             try:
                 earliest = min(earliest, await self._take_if_due(id, volume))
@@ -82,5 +82,5 @@ class VolumeScheduler:
             if self._node.locks.holder(id):
                 return math.inf
             await self._snapshots.create(id, "", None, f"member:{self._node.member}")
-        self._node.local_state.put(CURSORS, id, Cursor(schedule, now))
+        await self._node.local_state.put(CURSORS, id, Cursor(schedule, now))
         return await snapshot_keys.find_next_due(schedule, id, now)

@@ -70,10 +70,10 @@ def has_intents(local_state: LocalState, id: str) -> bool:
     return any(id in local_state.names(kind) for kind in (SHIFTS, _RESTORES))
 
 
-def drop_intents(local_state: LocalState, id: str) -> None:
+async def drop_intents(local_state: LocalState, id: str) -> None:
     """Forget the unfinished work on a volume that another member has taken over."""
     for kind in (SHIFTS, _RESTORES):
-        local_state.delete(kind, id, durably=True)
+        await local_state.delete(kind, id, durably=True)
 
 
 def check_no_pending_shift(local_state: LocalState, id: str, volume: Volume) -> None:
@@ -197,7 +197,7 @@ class VolumeSnapshots:
             )
             raise TooLarge(f"{error}: {advice} first") from None
         is_intact = not is_being_restored(self._node.local_state, id)
-        self._node.local_state.put(_RESTORES, id, restore)
+        await self._node.local_state.put(_RESTORES, id, restore)
         await self._finish_restore(id, requestor, is_intact=is_intact)
 
     async def _finish_restore(self, id: str, requestor: str, *, is_intact: bool = False) -> None:
@@ -213,9 +213,9 @@ class VolumeSnapshots:
         try:
             await self._restore(id, restore, requestor, is_intact)
         except (DriverError, NotFound):
-            self._node.local_state.delete(_RESTORES, id, durably=True)
+            await self._node.local_state.delete(_RESTORES, id, durably=True)
             raise
-        self._node.local_state.delete(_RESTORES, id, durably=True)
+        await self._node.local_state.delete(_RESTORES, id, durably=True)
 
     async def _restore(self, id: str, restore: RestoreIntent, requestor: str, is_intact: bool) -> None:
         driver, volume = self._find(id)
@@ -229,7 +229,7 @@ class VolumeSnapshots:
                 f"Volume '{volume.name}' may be partly restored and cannot be used until a restore succeeds. "
                 f"The restore is retried every minute: {error}"
             ) from error
-        self._node.local_state.delete(SHIFTS, id, durably=True)
+        await self._node.local_state.delete(SHIFTS, id, durably=True)
         disk = await block_volume_files.current_size(driver.path(to_driver_volume(volume))) if volume.is_block else 0
         write = partial(_record_restore, id=id, restore=restore, disk=disk)
         await self._transact(requestor, f"restore volume {volume.name}", write)
@@ -241,7 +241,7 @@ class VolumeSnapshots:
 
     async def remove_all(self, id: str) -> None:
         """Delete all snapshots of a volume that is being deleted. The caller must hold its lock."""
-        self._node.local_state.delete(_RESTORES, id)
+        await self._node.local_state.delete(_RESTORES, id)
         await self._remove(id, lambda snapshot: True)
 
     def _needed_for_restore(self, id: str) -> set[str]:

@@ -172,7 +172,7 @@ class Volumes:
             volume = volumes_db.get(self._node.store.view(), pool_id, id)
             await self._node.store.dry_run_pure(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
-            self._node.local_state.put(_CHANGES, id, _UpdateIntent())
+            await self._node.local_state.put(_CHANGES, id, _UpdateIntent())
             undo.add("delete the intent record", self._node.local_state.delete, _CHANGES, id)
             if changed.config.get("size", "") != volume.config.get("size", ""):
                 undo.add(f"restore the previous size of volume {volume.name}", apply_size, driver, volume)
@@ -184,7 +184,7 @@ class Volumes:
             )
             await driver.configure_volume(to_driver_volume(changed))
             await self._transact(requestor, f"change volume {volume.name}", replace, undo)
-        self._node.local_state.delete(_CHANGES, id)
+        await self._node.local_state.delete(_CHANGES, id)
 
     async def rename(self, pool: str, id: str, name: str, requestor: str) -> None:
         """Rename a custom volume on this member."""
@@ -218,14 +218,14 @@ class Volumes:
 
         await self._node.store.dry_run_pure(rename)
         async with Rollback() as undo:
-            self._node.local_state.put(_RENAMES, id, _RenameIntent((before.name, after.name)))
+            await self._node.local_state.put(_RENAMES, id, _RenameIntent((before.name, after.name)))
             undo.add("delete the intent record", self._node.local_state.delete, _RENAMES, id)
             await self._transact(requestor, request, reserve_name, undo)
         async with Rollback() as undo:
             undo.add(f"rename volume {old.name} back", self._revert_rename, id, driver, before, after)
             await driver.rename_volume(before, after.name)
             await self._transact(requestor, request, rename, undo)
-        self._node.local_state.delete(_RENAMES, id)
+        await self._node.local_state.delete(_RENAMES, id)
 
     async def _revert_rename(self, id: str, driver: Driver, before: HostVolume, after: HostVolume) -> None:
         """Roll back a volume rename on the host.
@@ -234,7 +234,7 @@ class Volumes:
         back.
         """
         await recover_volume_rename(driver, before, after)
-        self._node.local_state.delete(_RENAMES, id)
+        await self._node.local_state.delete(_RENAMES, id)
 
     async def _release(self, id: str) -> None:
         """Release the new name reserved for a volume rename, unless the rename still needs crash recovery."""
@@ -322,7 +322,7 @@ class Volumes:
                 with log_recovery_errors(volume=id):
                     with suppress(NotFound):
                         await self._apply_recorded_config(id)
-                    self._node.local_state.delete(_CHANGES, id)
+                    await self._node.local_state.delete(_CHANGES, id)
         await self.snapshots.recover_and_expire()
 
     async def _apply_recorded_config(self, id: str) -> None:
@@ -335,7 +335,7 @@ class Volumes:
         if intent := self._node.local_state.get(_RENAMES, id, _RenameIntent):
             with suppress(NotFound):
                 await self._apply_recorded_name(id, intent.names)
-            self._node.local_state.delete(_RENAMES, id)
+            await self._node.local_state.delete(_RENAMES, id)
 
     async def _apply_recorded_name(self, id: str, names: tuple[str, str]) -> None:
         pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)

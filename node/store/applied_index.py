@@ -86,14 +86,6 @@ class WatermarkWriter:
                 await recorded.wait()
         self._stored = None
 
-    def advance_blocking(self) -> None:
-        """Save the last applied Raft index to the watermark file, blocking the calling thread.
-
-        Used for local state writes, which block anyway.
-        """
-        if watermark := self._due():
-            self._write(watermark)
-
     async def advance(self) -> None:
         """Save the last applied Raft index to the watermark file, using a worker thread."""
         if watermark := self._due():
@@ -113,7 +105,7 @@ class WatermarkWriter:
     def _write(self, watermark: AppliedWatermark) -> None:
         """Write the watermark file, unless it already covers the given Raft index.
 
-        The newest requested index is written, so that concurrent callers, including the event loop, share one sync.
+        The newest requested index is written, so that concurrent callers share one sync.
         """
         with self._writing:
             if self._is_written(watermark):

@@ -121,7 +121,7 @@ class DivergedData:
         id = divergence.container
         is_taken_over = await self._wait_for_takeover(id)
         async with node.locks.hold(id, "move"):
-            intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
+            await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
             volumes = [volume for volume in divergence.volumes if self._is_left(volume)]
             for volume in volumes:
                 if volume.kind is Kind.CONTAINER:
@@ -191,7 +191,7 @@ class DivergedData:
         volume = host_volume(left)
         driver = self._storage.driver(left.pool)
         if volume.kind is Kind.CUSTOM:
-            volume_snapshots.drop_intents(self._node.local_state, left.id)
+            await volume_snapshots.drop_intents(self._node.local_state, left.id)
         if renamed is None:
             await driver.delete_volume(volume)
         elif await driver.has_volume(volume) and not await driver.has_volume(renamed):

@@ -128,13 +128,13 @@ class Checkpoints:
         goal, iterations = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
         limits = PrecopyLimits(int(goal or 70), int(iterations or 10))
         await self.delete(id)
-        self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent())
+        await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent())
         try:
             target = _subject(live, self._paths(live))
             rounds = await self._runtime.precopy_memory(target, self.checkpoint_path(id), limits)
         except DriverError as error:
             await self.delete(id)
-            self.clear_intent(id)
+            await self.clear_intent(id)
             raise DriverError(f"migration pre-dump failed\n{error}") from None
         return [dump_round.written for dump_round in rounds]
 
@@ -167,18 +167,18 @@ class Checkpoints:
         if not predumps:
             await fsutil.remove(state)
         paths = self._paths(live)
-        self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(folder=str(directory or "")))
+        await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(folder=str(directory or "")))
         try:
             async with self._runtime.dumped(_subject(live, paths), state, paths.logs, stop):
                 yield
                 if is_kept:
                     await trio.to_thread.run_sync(_sync, state)
-                    self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(ends=True))
+                    await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(ends=True))
         except BaseException as error:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(_save_dump_log, state, paths.logs)
                 await fsutil.remove(state)
-            self.clear_intent(id)
+            await self.clear_intent(id)
             if isinstance(error, DriverError):
                 raise DriverError(f"snapshot dump failed\n{error}") from None
             raise
@@ -187,14 +187,14 @@ class Checkpoints:
             logger.info("checkpointed container memory incrementally", container=live.running.name, pages=pages)
         if not is_kept:
             await fsutil.remove(state)
-            self.clear_intent(id)
+            await self.clear_intent(id)
 
     def _paths(self, live: ContainerHandle) -> ContainerPaths:
         return ContainerPaths(self._node.directory, live.running.name)
 
-    def clear_intent(self, id: str) -> None:
+    async def clear_intent(self, id: str) -> None:
         """Delete the crash recovery record of a container's checkpoint."""
-        self._node.local_state.delete(CHECKPOINTS, id)
+        await self._node.local_state.delete(CHECKPOINTS, id)
 
     async def recover(self, running: Collection[str]) -> None:
         """Complete stateful stops that a daemon crash interrupted, and delete partial checkpoints.
@@ -205,7 +205,7 @@ class Checkpoints:
         for id, intent in list(self._node.local_state.all(CHECKPOINTS, CheckpointIntent)):
             with log_recovery_errors(container=id):
                 await self._recover_intent(id, intent, id in running)
-                self.clear_intent(id)
+                await self.clear_intent(id)
 
     async def _recover_intent(self, id: str, intent: CheckpointIntent, runs: bool) -> None:
         if intent.folder:

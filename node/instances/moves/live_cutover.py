@@ -79,4 +79,4 @@ async def live_cutover(
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)
     await live.ended.wait()
-    runner.checkpoints.clear_intent(instance.id)
+    await runner.checkpoints.clear_intent(instance.id)

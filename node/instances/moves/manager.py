@@ -154,7 +154,7 @@ class Moves:
         intent = MoveIntent(
             "send", container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), backups
         )
-        self._node.local_state.put(MOVES, id, intent)
+        await self._node.local_state.put(MOVES, id, intent)
         await self._transact(
             requestor, lambda tx: move_db.begin(tx, id, handover.name, handover.operation, live=is_running)
         )
@@ -235,7 +235,7 @@ class Moves:
         except (DriverError, NodeError) as error:
             if predumps:
                 await checkpoints.delete(id)
-                checkpoints.clear_intent(id)
+                await checkpoints.clear_intent(id)
             if not (may_fail and isinstance(error, CheckpointFailed)):
                 raise
             logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)
@@ -313,7 +313,7 @@ class Moves:
             instance, snapshots = expand(self._node.store.view(), id), self._root_volumes.snapshot_names(id)
             container, copied = instance.container, [] if container_only else snapshots
             await self._check_no_orphans(pool, container.qualified_name, copied)
-            self._node.local_state.put(
+            await self._node.local_state.put(
                 MOVES, id, MoveIntent("pool", container.pool, container.qualified_name, snapshots, target=pool)
             )
             try:
@@ -361,14 +361,14 @@ class Moves:
         """Lock a container and keep a crash recovery record while the block takes it over on a shared pool."""
         async with self._node.locks.hold(id, "move"), Rollback() as undo:
             container = self._get(id)
-            self._node.local_state.put(
+            await self._node.local_state.put(
                 MOVES,
                 id,
                 MoveIntent(side, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id)),
             )
             undo.add("finalize the move", self._finalize_in_background, id)
             yield
-        self._clear_intent(id)
+        await self._clear_intent(id)
         self._containers.runner.maas.schedule_sync(expand(self._node.store.view(), id))
 
     async def _take_shared(self, id: str, request: HandoverRequest) -> None:
@@ -397,7 +397,7 @@ class Moves:
                 self._finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
             await self._commit_and_resume(instance, request)
-        self._clear_intent(id)
+        await self._clear_intent(id)
         self._containers.runner.maas.schedule_sync(instance)
 
     async def _fetch_pass(self, instance: Expanded, request: HandoverRequest) -> None:
@@ -414,11 +414,11 @@ class Moves:
             return
         if intent is not None:  # Left by an earlier move that failed.
             await self._remove(id, intent)
-            self._clear_intent(id)
+            await self._clear_intent(id)
         pool, snapshots = container.pool, self._root_volumes.snapshot_names(id)
         await self._check_can_receive(id, request, pool, snapshots)
         check_name_unused(self._node.local_state, id, pool, self._new_volume_name(id, request))
-        self._node.local_state.put(
+        await self._node.local_state.put(
             MOVES,
             id,
             MoveIntent("receive", pool, self._new_volume_name(id, request), snapshots, operation=request.operation),
@@ -604,7 +604,7 @@ class Moves:
             if intent.side == "send" and self.is_shared(id):
                 await self._root_volumes.acquire_shared(self._get(id), intent.snapshots)
             await self._containers.runner.resume_after_move(id)
-        self._clear_intent(id)
+        await self._clear_intent(id)
         return has_stayed
 
     async def _finalize_pool_move(self, id: str, intent: MoveIntent) -> bool:
@@ -649,7 +649,7 @@ class Moves:
                 await trio.sleep(_RETRY_INTERVAL)
                 continue
             if has_stayed:
-                self._clear_intent(id)
+                await self._clear_intent(id)
             return has_stayed
 
     async def _roll_back(self, id: str, owner: int | None = None) -> bool:
@@ -676,9 +676,9 @@ class Moves:
     async def _transact(self, requestor: str, rule: Callable[[Tx], T]) -> T:
         return await self._node.store.transact(rule, requestor=requestor, request="move container")
 
-    def _clear_intent(self, id: str) -> None:
+    async def _clear_intent(self, id: str) -> None:
         self._first_pass_received.pop(id, None)
-        self._node.local_state.delete(MOVES, id)
+        await self._node.local_state.delete(MOVES, id)
 
     def _get(self, id: str) -> Container:
         container = self._node.store.view().get(CONTAINERS, id)

@@ -67,12 +67,12 @@ class Shifter:
         """Return the IDs of the volumes that have an unfinished shift."""
         return self._node.local_state.names(self._kind)
 
-    def clear_intent(self, id: str) -> None:
+    async def clear_intent(self, id: str) -> None:
         """Delete the crash recovery record of a volume's UID/GID shift.
 
         Call this when the shift is complete, or the files were deleted or replaced.
         """
-        self._node.local_state.delete(self._kind, id)
+        await self._node.local_state.delete(self._kind, id)
 
     async def current_idmap(self, id: str, path: Path, recorded: IdMap) -> IdMap:
         """Return a volume's on-disk ID map, first completing any interrupted shift."""
@@ -101,7 +101,7 @@ class Shifter:
     async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, intent: ShiftIntent | None = None) -> None:
         await trio.to_thread.run_sync(fsutil.require_no_mounts, path)
         read_only = intent.read_only if intent else await trio.to_thread.run_sync(nesting.read_only_ids, path)
-        self._node.local_state.put(self._kind, id, ShiftIntent(encode(old), encode(new), read_only))
+        await self._node.local_state.put(self._kind, id, ShiftIntent(encode(old), encode(new), read_only))
         await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, False)
         try:
             await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=intent is not None))
@@ -116,7 +116,7 @@ class Shifter:
             requestor=f"member:{self._node.member}",
             request="shift file ownership",
         )
-        self.clear_intent(id)
+        await self.clear_intent(id)
 
 
 class RootfsShifter:
@@ -161,7 +161,7 @@ class RootfsShifter:
                     rootfs = self._storage.root(instance.container.pool, instance.qualified_name)
                     await self._shifts.current_idmap(id, rootfs, _rootfs_idmap(instance))
                 except NotFound:
-                    self.clear_intent(id)
+                    await self.clear_intent(id)
 
 
 def _can_map_rootfs(rootfs: Path) -> bool:
@@ -288,7 +288,7 @@ class VolumeShifter:
                     volume, path = self._find(id)
                     await self._shifts.current_idmap(id, path, _volume_idmap(volume))
                 except NotFound:
-                    self._shifts.clear_intent(id)
+                    await self._shifts.clear_intent(id)
 
 
 def _volume_idmap(volume: Volume) -> IdMap:

@@ -131,7 +131,7 @@ class StatusWriter:
                 and self._paths(id).is_autostart_blocked
             ):
                 known = self._pending.get(id) or StatusReport(STOPPED)
-                self.enqueue(id, known.merged_with(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
+                self._retry_later(id, known.merged_with(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
         for id in stopped:
             if id not in self._pending:
                 self._nursery.start_soon(self.report_exited, id)
@@ -150,7 +150,7 @@ class StatusWriter:
                 logger.warning(
                     "failed to record container state, will retry", container=self.name(id), reason=str(error)
                 )
-                self.enqueue(id, StatusReport(STOPPED))
+                await self.enqueue(id, StatusReport(STOPPED))
 
     def name(self, id: str) -> str:
         """Return a container's qualified name, or its ID if it no longer exists."""
@@ -220,7 +220,7 @@ class StatusWriter:
                 state=report.state,
                 reason=str(error),
             )
-            self.enqueue(id, report)
+            await self.enqueue(id, report)
 
     async def report_host_names(self, instance: Expanded, names: dict[str, str]) -> None:
         """Record the host interfaces of a running container's NICs if they have changed. A failure is only logged."""
@@ -232,23 +232,26 @@ class StatusWriter:
         except NodeError as error:
             logger.warning("failed to record host interfaces", container=instance.qualified_name, reason=str(error))
 
-    def enqueue(self, id: str, report: StatusReport) -> None:
+    async def enqueue(self, id: str, report: StatusReport) -> None:
         """Queue a report that could not be committed, and save it to disk for the next daemon process.
 
         If the disk is full, only the fact that the container must not be autostarted is persisted.
         """
-        if id not in self._pending:  # Otherwise a retry task is already running.
-            self._nursery.start_soon(self._retry, id)
-        self._pending[id] = report
+        self._retry_later(id, report)
         try:
-            self._node.local_state.put(UNREPORTED, id, report)
+            await self._node.local_state.put(UNREPORTED, id, report)
         except OSError as error:
             logger.warning(
                 "failed to save pending container state to disk", container=self.name(id), error=error.strerror
             )
             if report.changed.get(_POWER, "RUNNING") != "RUNNING":
-                with suppress(OSError):
-                    self._paths(id).block_autostart()
+                with suppress(OSError), trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(self._paths(id).block_autostart)
+
+    def _retry_later(self, id: str, report: StatusReport) -> None:
+        if id not in self._pending:  # Otherwise a retry task is already running.
+            self._nursery.start_soon(self._retry, id)
+        self._pending[id] = report
 
     def _paths(self, id: str) -> ContainerPaths:
         return ContainerPaths(self._node.directory, self.name(id))
@@ -265,7 +268,7 @@ class StatusWriter:
         except NotFound:
             logger.info("container was deleted before its state was recorded", container=self.name(id))
         await self._node.watermark.advance()
-        self._node.local_state.delete(UNREPORTED, id)
+        await self._node.local_state.delete(UNREPORTED, id)
         with suppress(OSError):
             self._paths(id).unblock_autostart()
         self._pending.pop(id, None)

@@ -148,7 +148,7 @@ class Snapshots:
             owner, id = self._get_container(container), self._find(container, name)
             self._node.store.dry_run(lambda tx: snapshot_db.rename(tx, container, id, new))
             await self._containers.root_volumes.recover_snapshot_rename(id)
-            self._node.local_state.put(SNAPSHOTS, id, SnapshotIntent("rename", container, (name, new)))
+            await self._node.local_state.put(SNAPSHOTS, id, SnapshotIntent("rename", container, (name, new)))
             undo.add(
                 f"rename the snapshot volume back to {name}", self._containers.root_volumes.recover_snapshot_rename, id
             )
@@ -159,7 +159,7 @@ class Snapshots:
                 request=f"rename snapshot {owner.qualified_name}/{name}",
                 undo=undo,
             )
-        self._clear_intent(id)
+        await self._clear_intent(id)
 
     async def delete(self, container: str, name: str, requestor: str, expired_by: float | None = None) -> None:
         """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
@@ -219,15 +219,15 @@ class Snapshots:
             intent = SnapshotIntent("start", container, runs=runs or stateful, stateful=stateful)
             try:
                 if runs:
-                    self._node.local_state.put(SNAPSHOTS, id, intent)
+                    await self._node.local_state.put(SNAPSHOTS, id, intent)
                 async with self._containers.stopped(container, stateful=stateful):
-                    self._node.local_state.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
+                    await self._node.local_state.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
                     await self._restore_volume_and_records(container, id, requestor, stateful)
-                    self._node.local_state.put(SNAPSHOTS, id, intent)
+                    await self._node.local_state.put(SNAPSHOTS, id, intent)
             except Exception:  # After any failure, the container may be used again.
-                self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
+                await self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
                 raise
-            self._clear_intent(id)
+            await self._clear_intent(id)
         await self._containers.held_allocations.release(container)
 
     def _snapshots_destroyed_by_restore(self, container: str, owner: Container, id: str) -> dict[str, str]:
@@ -253,7 +253,7 @@ class Snapshots:
         owner, snapshot = self._get_container(container), snapshot_db.get(view, container, id)
         lost = self._snapshots_destroyed_by_restore(container, owner, id)
         await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
-        self._containers.runner.rootfs_shifter.clear_intent(container)
+        await self._containers.runner.rootfs_shifter.clear_intent(container)
         if not stateful:
             await self._containers.runner.checkpoints.delete(container)
 
@@ -296,7 +296,7 @@ class Snapshots:
                     logger.error(
                         "container may be partly restored: restore the snapshot again", container=name, exc_info=error
                     )
-                self._clear_intent(id)
+                await self._clear_intent(id)
         incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)
         for container, owner, id, snapshot in list(incomplete):
             with log_recovery_errors(snapshot=f"{owner.name}/{snapshot.name}"):
@@ -322,8 +322,8 @@ class Snapshots:
                 request="schedule restart after snapshot restore",
             )
 
-    def _clear_intent(self, id: str) -> None:
-        self._node.local_state.delete(SNAPSHOTS, id, durably=True)
+    async def _clear_intent(self, id: str) -> None:
+        await self._node.local_state.delete(SNAPSHOTS, id, durably=True)
 
     async def _delete_record(self, container: str, id: str) -> None:
         await self._node.delete_records(

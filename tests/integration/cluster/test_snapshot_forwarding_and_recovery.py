@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Iterator
 
 import pytest
+import trio
 
 from lxdnode.drivers.linux.idmap import Entry, encode
 from lxdnode.node.instances import records
@@ -100,7 +101,7 @@ def _die_in_a_restore(member: Daemon, name: str) -> None:
     view = View(recovery.read(member.directory / "raft").state)
     container = view.get_by_name(records.CONTAINERS, name)[0]
     [(id, _snapshot)] = view.all(records.SNAPSHOTS, container)
-    LocalState(member.directory / "notes").put(SNAPSHOTS, id, SnapshotIntent("restore", container, runs=True))
+    trio.run(LocalState(member.directory / "notes").put, SNAPSHOTS, id, SnapshotIntent("restore", container, runs=True))
 
 
 def test_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name: str) -> None:
@@ -160,8 +161,8 @@ def test_failed_rename_recovery_does_not_defer_restore(cluster: Cluster, name: s
     view, notes = View(recovery.read(member.directory / "raft").state), LocalState(member.directory / "notes")
     owners = {view.get_by_name(records.CONTAINERS, one)[0]: one for one in names}
     first, second = sorted((id, owner) for owner in owners for id, _ in view.all(records.SNAPSHOTS, owner))
-    notes.put(SNAPSHOTS, first[0], SnapshotIntent("rename", first[1], ("before", "after")))
-    notes.put(SNAPSHOTS, second[0], SnapshotIntent("restore", second[1]))
+    trio.run(notes.put, SNAPSHOTS, first[0], SnapshotIntent("rename", first[1], ("before", "after")))
+    trio.run(notes.put, SNAPSHOTS, second[0], SnapshotIntent("restore", second[1]))
     (link := member.directory / "snapshots" / owners[first[1]]).unlink()
     link.touch()
     member.start().wait_ready()
@@ -179,7 +180,7 @@ def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, na
     former.kill()
     id = View(recovery.read(former.directory / "raft").state).get_by_name(records.CONTAINERS, name)[0]
     notes = LocalState(former.directory / "notes")
-    notes.put(SHIFTS, id, ShiftIntent("[]", encode((Entry(True, True, 100000, 0, 65536),))))
+    trio.run(notes.put, SHIFTS, id, ShiftIntent("[]", encode((Entry(True, True, 100000, 0, 65536),))))
     former.start().wait_ready()
     assert notes.names(SHIFTS) == []
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.node.instances.intents import MOVES, SHIFTS, VOLUMES, MoveIntent, VolumeIntent
 from lxdnode.node.instances.records import CONTAINERS
@@ -40,7 +41,7 @@ def dead(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
 def test_rename_in_read_only_pool_is_retried_at_next_start(dead: Daemon) -> None:
     id = View(recovery.read(dead.directory / "raft").state).get_by_name(CONTAINERS, "c1")[0]
     volumes, program = dead.directory / "storage-pools/default/containers", dead.program
-    LocalState(dead.directory / "notes").put(VOLUMES, id, VolumeIntent("rename", "default", "c1", "c2"))
+    trio.run(LocalState(dead.directory / "notes").put, VOLUMES, id, VolumeIntent("rename", "default", "c1", "c2"))
     (volumes / "c1").rename(volumes / "c2")
     dead.program = ["unshare", "--mount", "sh", "-c", READ_ONLY, str(volumes), *program]
     dead.start().wait_ready()
@@ -52,7 +53,7 @@ def test_rename_in_read_only_pool_is_retried_at_next_start(dead: Daemon) -> None
 
 def test_failed_move_cleanup_is_kept_for_next_start(dead: Daemon) -> None:
     notes = LocalState(dead.directory / "notes")
-    notes.put(MOVES, "gone", MoveIntent("receive", "default", "c2", []))
+    trio.run(notes.put, MOVES, "gone", MoveIntent("receive", "default", "c2", []))
     (dead.directory / "containers/c2").mkdir()  # A directory in place of the symlink makes the cleanup fail.
     dead.start().wait_ready()
     assert notes.names(MOVES) == ["gone"]
@@ -61,7 +62,7 @@ def test_failed_move_cleanup_is_kept_for_next_start(dead: Daemon) -> None:
 def leave_a_rename_and_take_the_name(dead: Daemon) -> None:
     """Leave a rename of `c1` to `c2` that recovery cannot finish, then create another `c2`."""
     id = View(recovery.read(dead.directory / "raft").state).get_by_name(CONTAINERS, "c1")[0]
-    LocalState(dead.directory / "notes").put(VOLUMES, id, VolumeIntent("rename", "default", "c1", "c2"))
+    trio.run(LocalState(dead.directory / "notes").put, VOLUMES, id, VolumeIntent("rename", "default", "c1", "c2"))
     (dead.directory / "containers/c2").mkdir()  # A directory in place of the symlink makes the recovery fail.
     dead.start().wait_ready()
     (dead.directory / "containers/c2").rmdir()
@@ -103,7 +104,7 @@ def test_failed_volume_rename_does_not_block_other_recoveries(dead: Daemon) -> N
     result = sorted(view.all(records.VOLUMES, view.get_by_name(records.POOLS, "default")[0]), key=lambda pair: pair[0])
     first, second = ((id, f"default_{volume.name}") for id, volume in result if volume.kind == "custom")
     for id, name in (first, second):
-        notes.put(_RENAMES, id, _RenameIntent((name, f"{name}-new")))
+        trio.run(notes.put, _RENAMES, id, _RenameIntent((name, f"{name}-new")))
         (volumes / name).rename(volumes / f"{name}-new")
     dead.program = ["unshare", "--mount", "sh", "-c", READ_ONLY, str(volumes / f"{first[1]}-new"), *dead.program]
     dead.start().wait_ready()
@@ -115,7 +116,7 @@ def test_partially_shifted_container_cannot_be_copied_or_moved(dead: Daemon) -> 
     """The result would permanently have the wrong ownership on some files."""
     id = View(recovery.read(dead.directory / "raft").state).get_by_name(CONTAINERS, "c1")[0]
     shifted = '[{"Isuid":true,"Isgid":true,"Hostid":200000,"Nsid":0,"Maprange":65536}]'
-    LocalState(dead.directory / "notes").put(SHIFTS, id, ShiftIntent("[]", shifted))
+    trio.run(LocalState(dead.directory / "notes").put, SHIFTS, id, ShiftIntent("[]", shifted))
     rootfs = dead.directory / "containers/c1/rootfs"
     dead.program = ["unshare", "--mount", "sh", "-c", READ_ONLY, str(rootfs), *dead.program]
     dead.start().wait_ready()

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.node.instances.records import CONTAINERS, STOPPED
 from lxdnode.node.instances.running.status_writer import UNREPORTED, StatusReport
@@ -71,7 +72,7 @@ def test_stateful_stop_without_quorum_is_shown(scene: Scene) -> None:
     with scene.alone():
         member.kill()
         id = View(recovery.read(member.directory / "raft").state).get_by_name(CONTAINERS, "stored")[0]
-        LocalState(member.directory / "notes").put(UNREPORTED, id, StatusReport(STOPPED, stateful=True))
+        trio.run(LocalState(member.directory / "notes").put, UNREPORTED, id, StatusReport(STOPPED, stateful=True))
         member.start().wait_ready_without_quorum()
         with pytest.raises(ApiError) as failure:
             member.put(f"{path}/state", {"action": "start", "stateful": True})

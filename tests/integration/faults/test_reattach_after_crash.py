@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.node.images.images import ImageIntent
@@ -238,7 +239,7 @@ def test_image_file_without_record_is_deleted_at_restart(server: Daemon, fingerp
     images, notes = server.directory / "images", LocalState(server.directory / "notes")
     for name in (fingerprint, "ab" * 32):
         (images / name).touch()
-        notes.put("images", name, ImageIntent())
+        trio.run(notes.put, "images", name, ImageIntent())
     restart(server)
     assert [path.name for path in images.iterdir()] == [fingerprint]
     assert list(notes.all("images", ImageIntent)) == []
@@ -270,8 +271,11 @@ def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any],
     base = json.loads(wanted)[0]["Hostid"]
     view = View(recovery.read(server.directory / "raft").state)
     server.kill()
-    LocalState(server.directory / "notes").put(
-        "owners", view.get_by_name(CONTAINERS, "c1")[0], ShiftIntent("[]", wanted)
+    trio.run(
+        LocalState(server.directory / "notes").put,
+        "owners",
+        view.get_by_name(CONTAINERS, "c1")[0],
+        ShiftIntent("[]", wanted),
     )
     for path in (rootfs / "bin").iterdir():
         os.chown(path, base, base, follow_symlinks=False)

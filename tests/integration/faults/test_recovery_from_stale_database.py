@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
 from lxdnode.node.local_state import LocalState
@@ -73,7 +74,7 @@ def test_intent_record_revived_by_power_loss_deletes_no_container(three: Cluster
     make(member := follower(three), "c")
     with unpersisted(three, member):
         make(member, "other")
-    LocalState(member.directory / "notes").put(VOLUMES, "its-id", VolumeIntent("create", "default", "c"))
+    trio.run(LocalState(member.directory / "notes").put, VOLUMES, "its-id", VolumeIntent("create", "default", "c"))
     recover(member)
     assert mark(member, "c").exists()
 

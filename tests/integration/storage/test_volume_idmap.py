@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.node.instances.running.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
@@ -184,7 +185,7 @@ def test_interrupted_volume_shift_is_completed(server: Daemon, launch: Launch, f
     server.kill()
     view = View(recovery.read(server.directory / "raft").state)
     [(id, _)] = view.all(VOLUMES, str(view.find(KIND, "over")))
-    LocalState(server.directory / "notes").put("volumes", id, ShiftIntent(shifted, "[]"))
+    trio.run(LocalState(server.directory / "notes").put, "volumes", id, ShiftIntent(shifted, "[]"))
     os.chown(files / "a", 0, 0)
     server.start().wait_ready()
     assert {path.stat().st_uid for path in (files, files / "a", files / "b")} == {0}

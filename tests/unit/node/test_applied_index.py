@@ -59,16 +59,16 @@ def test_sole_voter_needs_no_applied_index() -> None:
     assert journal(1, 2, 3).watermark(4) == journal(2).watermark(4) == AppliedWatermark(OWN, 4, 3)
 
 
-def test_older_state_does_not_decrease_applied_index(tmp_path: Path) -> None:
-    bookmarker(tmp_path, 9).advance_blocking()
-    (behind := bookmarker(tmp_path, 7)).advance_blocking()
+async def test_older_state_does_not_decrease_applied_index(tmp_path: Path) -> None:
+    await bookmarker(tmp_path, 9).advance()
+    await (behind := bookmarker(tmp_path, 7)).advance()
     assert behind.is_ahead and read_watermark(tmp_path) == AppliedWatermark(OWN, 9, 3)
     assert not bookmarker(tmp_path, 9).is_ahead
 
 
-def test_applied_index_of_another_log_is_replaced(tmp_path: Path) -> None:
-    bookmarker(tmp_path, 9).advance_blocking()
-    (joined := bookmarker(tmp_path, 2, other := Identity("other", 1, 4))).advance_blocking()
+async def test_applied_index_of_another_log_is_replaced(tmp_path: Path) -> None:
+    await bookmarker(tmp_path, 9).advance()
+    await (joined := bookmarker(tmp_path, 2, other := Identity("other", 1, 4))).advance()
     assert not joined.is_ahead and read_watermark(tmp_path) == AppliedWatermark(other, 2, 3)
 
 
@@ -78,7 +78,7 @@ def test_empty_file_after_power_loss_is_ignored(tmp_path: Path) -> None:
 
 
 async def test_concurrent_updates_share_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Writing a local state file waits for these updates on the event loop."""
+    """Writing a local state file waits for these updates."""
     syncs, state = list[int](), SimpleNamespace(index=0)
 
     def sync(file: int) -> None:
@@ -94,5 +94,5 @@ async def test_concurrent_updates_share_one_sync(tmp_path: Path, monkeypatch: py
             nursery.start_soon(moved.advance)
             await trio.testing.wait_all_tasks_blocked()
         state.index = 11
-        moved.advance_blocking()
+        await moved.advance()
     assert len(syncs) <= 3 and read_watermark(tmp_path) == AppliedWatermark(OWN, 11, 3)

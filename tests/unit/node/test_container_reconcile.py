@@ -79,7 +79,7 @@ async def test_startup_detects_earlier_takeover(host: Host) -> None:
 
 
 async def test_container_being_moved_is_left_alone(host: Host) -> None:
-    host.notes.put(MOVES, "id", MoveIntent("send", "ceph", "c", []))
+    await host.notes.put(MOVES, "id", MoveIntent("send", "ceph", "c", []))
     host.has(member=2)
     await host.changes.apply("id")
     assert host.done == []

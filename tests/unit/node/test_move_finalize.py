@@ -28,7 +28,7 @@ async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path
     node: Any = SimpleNamespace(
         store=store, member=1, local_state=LocalState(tmp_path), locks=Locks(), directory=tmp_path
     )
-    node.local_state.put(MOVES, "id", MoveIntent("take", "ceph", "c", []))
+    await node.local_state.put(MOVES, "id", MoveIntent("take", "ceph", "c", []))
     move_db.begin(late := Tx(log.state), "id", "c", "operation", is_abandoned=True)
 
     await Moves(node, AsyncMock(), AsyncMock()).recover(nursery)

@@ -21,6 +21,7 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.state import Locks
 from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.disk_limits import DiskLimit
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.applied_index import WatermarkWriter
@@ -85,6 +86,7 @@ class SharedPoolCluster:
         node.watermark = WatermarkWriter(directory, node.store)
         node.locks, node.deletion_retries, node.wait_until_ready = Locks(), DeletionRetries(), trio.lowlevel.checkpoint
         pools: Any = SimpleNamespace(driver=lambda name: driver, mount_lock=lambda name: nullcontext())
+        pools.disk_limit = lambda name, project: DiskLimit(node.store.view(), project, driver)
         return Volumes(node, pools)
 
     async def make(self, member: Volumes, name: str) -> str:
