@@ -5,6 +5,7 @@ daemon, because they would keep writing to data that it is recovering. Commands 
 must run in the sandbox.
 """
 
+import errno
 import math
 import os
 import re
@@ -28,6 +29,8 @@ _BUSY_TIMEOUT = 10.0
 """Seconds to keep retrying while a resource is busy."""
 _MAX_ERROR_LENGTH = 2000
 """Maximum characters of stderr in an error message. Some commands print a full usage page."""
+_SHORT_WRITE = re.compile(r"Wrote only \d+ of \d+ bytes")
+"""All that tar says if the space or the quota ends within the last file."""
 _DISK_FULL = re.compile("No space left on device|Disk quota exceeded")
 _OWNER_VARIABLE = "LXD_NODE_WAITS"
 """Environment variable that holds the PID and start time of the daemon that started a command."""
@@ -185,7 +188,7 @@ def _error_message(stderr: bytes | None) -> str:
     Long output is cut to its end, where the cause usually is. Disk-full errors are reduced to one line.
     """
     text = (stderr or b"").decode(errors="replace").strip()
-    full = _DISK_FULL.search(text)
+    full = _DISK_FULL.search(_SHORT_WRITE.sub(os.strerror(errno.ENOSPC), text))
     return f"{full[0]}: free up disk space" if full else text[-_MAX_ERROR_LENGTH:]
 
 

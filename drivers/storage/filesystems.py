@@ -13,7 +13,8 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.command import run, run_uninterruptible
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.config import format_size
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.storage import backing_device
 
 _SECTOR = 512
@@ -117,7 +118,14 @@ async def shrink(device: Path, size: int) -> None:
         await run_uninterruptible(*check)
     except DriverError:  # e2fsck also exits non-zero after a successful repair, so check again.
         await run_uninterruptible(*check)
-    await run_uninterruptible("resize2fs", device, f"{size // _SECTOR}s")
+    try:
+        await run_uninterruptible("resize2fs", device, f"{size // _SECTOR}s")
+    except DriverError as error:
+        if "smaller than minimum" not in str(error):
+            raise
+        raise InvalidSetting(
+            f"The data on {device} does not fit into {format_size(size)}. Choose a larger size, or delete files"
+        ) from None
 
 
 async def needs_remount(path: Path) -> bool:

@@ -25,8 +25,8 @@ ROOT = {"type": "disk", "path": "/", "pool": POOL_NAME, "size": "8MiB"}
 VOLUMES = f"/1.0/storage-pools/{POOL_NAME}/volumes/custom"
 DATA = os.urandom(24 * MIB)
 """Random, because ZFS compresses."""
-STOPPED_EARLY = "(?i)quota exceeded|No space left"
-TOO_LARGE = f"{STOPPED_EARLY}|does not fit|already uses|Increase the size|shrink|resize2fs"
+STOPPED_EARLY = "(?i)quota exceeded|No space left|run out of disk space"
+TOO_LARGE = f"{STOPPED_EARLY}|does not fit|already uses|Increase the size|shrink"
 
 
 @pytest.fixture(
@@ -110,8 +110,8 @@ def test_root_disk_keeps_its_allocation_until_its_files_fit(limited: Daemon) -> 
         assert allocated(limited) == 64
     with pytest.raises(ApiError, match="Reached maximum aggregate value"):
         create(limited, "p", "second")
-    lxc(limited, "p", "profile device set default root size=56MiB")
-    within(30, "the release", lambda: allocated(limited) == 56)
+    lxc(limited, "p", "profile device set default root size=60MiB")  # ext4 cannot be shrunk further.
+    within(30, "the release", lambda: allocated(limited) == 60)
 
 
 def test_image_is_unpacked_within_the_root_disk(limited: Daemon) -> None:
