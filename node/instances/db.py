@@ -212,8 +212,7 @@ def mark_created(
     )
     if volatile:
         _update_volatile(tx, id, volatile)
-    for snapshot in snapshots:
-        snapshot_db.add(tx, id, snapshot)
+    snapshot_db.add_all(tx, id, snapshots)
 
 
 def update(

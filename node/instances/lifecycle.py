@@ -30,7 +30,7 @@ from lxdnode.node.instances.root_volume import RootVolumes, root_size
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.snapshots.db import batched_deletions
+from lxdnode.node.instances.snapshots.db import add_all, batched_deletions, batches_to_add
 from lxdnode.node.instances.source import ContainerSource, ImageSource, MigrationSource
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
@@ -108,8 +108,12 @@ class Lifecycle:
                 point_of_no_return()
                 sink = origin.sink if isinstance(origin, MigrationSource) else None
                 volatile, volume = (sink.volatile, sink.volume) if sink else ({}, {})
+                *earlier, last = batches_to_add(snapshots)
+                for batch in earlier:
+                    add = partial(add_all, container=id, snapshots=batch)
+                    await self._node.store.transact(add, pure=True, requestor=requestor, request=request)
                 await self._node.store.transact(
-                    lambda tx: db.mark_created(tx, id, snapshots, volatile, volume),
+                    lambda tx: db.mark_created(tx, id, last, volatile, volume),
                     pure=True,
                     requestor=requestor,
                     request=request,

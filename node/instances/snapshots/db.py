@@ -5,7 +5,7 @@ Nothing here touches the host or writes the container's own record.
 
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import msgspec
@@ -30,7 +30,10 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View, in_batches
+from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT
 
+_RECORD_OVERHEAD = 1024
+"""Bytes that a transaction needs for the keys and the name of a new snapshot, at most."""
 KIND = "snapshot"
 """Name index for snapshots. Names have the form `CONTAINER/SNAPSHOT`."""
 
@@ -146,10 +149,32 @@ def within_bounds(view: View, snapshot: Snapshot) -> Snapshot:
 
 def add(tx: Tx, container: str, snapshot: Snapshot, id: str = "") -> None:
     """Insert the record of a snapshot that is copied or imported, under `id` or a new ID."""
-    owner = _parent_container(tx, container)
+    owner = tx.get(CONTAINERS, container)
+    if owner is None or owner.phase != "pending":
+        owner = _parent_container(tx, container)
     profiles = [profile for profile_id in snapshot.profiles if (profile := tx.get(PROFILES, profile_id)) is not None]
     devices = with_root_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
     _put_new(tx, container, id or str(uuid.uuid4()), owner, msgspec.structs.replace(snapshot, devices=devices))
+
+
+def add_all(tx: Tx, container: str, snapshots: Iterable[Snapshot]) -> None:
+    """Insert the records of the snapshots with which a container is created."""
+    for snapshot in snapshots:
+        add(tx, container, snapshot)
+
+
+def batches_to_add(snapshots: Iterable[Snapshot]) -> list[list[Snapshot]]:
+    """Split snapshots into one or more batches, each of which `add_all` can insert in one transaction."""
+    batches: list[list[Snapshot]] = [[]]
+    total = 0
+    for snapshot in snapshots:
+        size = len(msgspec.msgpack.encode(snapshot)) + _RECORD_OVERHEAD
+        if total and total + size > TRANSACTION_LIMIT // 2:
+            batches.append([])
+            total = 0
+        batches[-1].append(snapshot)
+        total += size
+    return batches
 
 
 def change_pool(tx: Tx, container: str, pool: str) -> None:

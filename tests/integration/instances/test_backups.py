@@ -332,3 +332,19 @@ def test_optimized_zfs_import_requires_trust_and_zfs_pool(server: Daemon) -> Non
         with pytest.raises(ApiError, match=message):
             server.call("POST", f"/1.0/containers{query}", content, {"Content-Type": "application/octet-stream"})
     assert "/1.0/containers/x" not in server.get("/1.0/containers")
+
+
+def test_snapshots_too_large_for_one_transaction_are_imported_and_copied(server: Daemon, tmp_path: Path) -> None:
+    """Each snapshot repeats the container's cloud-init data."""
+    data = "#" * 150_000
+    server.post("/1.0/instances", {"name": "wide", "source": {"type": "none"}, "config": {"user.user-data": data}})
+    for _ in range(5):
+        server.post("/1.0/instances/wide/snapshots", {})
+    server.lxc("export", "wide", f"{tmp_path}/export")
+    server.lxc("copy", "wide", "wide-copy")
+    server.lxc("delete", "wide")
+    server.lxc("import", f"{tmp_path}/export")
+    for created in ("wide", "wide-copy"):
+        snapshots = server.get(f"/1.0/instances/{created}/snapshots?recursion=1")
+        assert [snapshot["config"]["user.user-data"] for snapshot in snapshots] == [data] * 5
+        server.lxc("delete", created)
