@@ -55,7 +55,7 @@ def test_new_network_gets_free_subnets_and_nat(server: Daemon) -> None:
 
 
 def test_network_that_fails_to_start_leaves_nothing(server: Daemon) -> None:
-    config = {**QUIET, "ipv4.address": "10.77.0.1/24", "ipv4.dhcp.ranges": "10.77.0.5-here"}
+    config = {**QUIET, "ipv4.address": "10.77.0.1/24", "raw.dnsmasq": "no-such-option"}
     with pytest.raises(ApiError, match="dnsmasq"):
         server.post(NETWORKS, {"name": "br2", "config": config})
     within(5, "the bridge is deleted", lambda: "br2" not in links(server))
