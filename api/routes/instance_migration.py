@@ -17,12 +17,13 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation as answer
 from lxdnode.api.types.instances import Source, Target
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.http.client import pin
 from lxdnode.node.http.operation_websockets import OperationWebsockets
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.creation import new_id
 from lxdnode.node.instances.migrations import manager as migration_manager
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.members.db import find_member
+from lxdnode.node.members.db import find_member, is_clustered
 from lxdnode.node.migration.dial import connect_member_operation, connect_operation
 from lxdnode.node.migration.session import (
     CRIU_SOCKET,
@@ -31,7 +32,7 @@ from lxdnode.node.migration.session import (
     MigrationSockets,
     ProgressCallback,
 )
-from lxdnode.node.operations.operations import Operation
+from lxdnode.node.operations.operations import Operation, parse_id
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import with_project
 from lxdnode.node.storage import volume_copies
@@ -117,9 +118,7 @@ async def _push(request: ApiRequest, description: str, resources: Resources, wor
 
     async def dial(operation: Operation) -> None:
         try:
-            async with connect_operation(
-                target.operation, target.secrets, target.certificate, request.destination_filter
-            ) as sockets:
+            async with _to_peer(request, target.operation, target.secrets, target.certificate)() as sockets:
                 connected.set()
                 await work(operation, sockets, operation.progress(_PROGRESS))
         except NodeError as error:
@@ -244,8 +243,22 @@ def _receive(
     _check_secrets(source.secrets)
     # Ignore unknown names: the source chooses them, and each websocket can buffer a message.
     secrets = {name: secret for name, secret in source.secrets.items() if name in LIVE_SOCKET_NAMES}
-    dial = partial(connect_operation, source.operation, secrets, source.certificate, request.destination_filter)
+    dial = _to_peer(request, source.operation, secrets, source.certificate)
     return _pull(request, description, resources, work, dial)
+
+
+def _to_peer(request: ApiRequest, url: str, secrets: Mapping[str, str], certificate: str) -> Dial:
+    """Return a function that connects to the websockets of the operation that a client has named.
+
+    `lxc` copies a volume between members as it does between servers, but a restricted client may not name a member's
+    address. For an operation of this cluster, only the ID is used, which identifies the member.
+    """
+    id = url.rpartition("/")[2]
+    node = request.node
+    owner = parse_id(id) if is_clustered(node.store.view()) and not request.caller.is_admin else None
+    if owner and pin(certificate) == node.server_keypair.fingerprint:
+        return partial(connect_member_operation, partial(node.peers.connect, owner[0]), id, secrets)
+    return partial(connect_operation, url, secrets, certificate, request.destination_filter)
 
 
 def _pull(request: ApiRequest, description: str, resources: Resources, work: Work, dial: Dial) -> Response:

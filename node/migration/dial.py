@@ -6,7 +6,7 @@ The server is authenticated only by its certificate.
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import trio
 from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection
@@ -126,7 +126,7 @@ async def connect_member_operation(
     async with AsyncExitStack() as opened:
         sockets = {}
         for name, secret in secrets.items():
-            path = f"/1.0/operations/{operation}/websocket?secret={secret}"
+            path = f"/1.0/operations/{operation}/websocket?secret={quote(secret, safe='')}"
             sockets[name] = await opened.enter_async_context(open_member_websocket(await connect(), path))
         yield ClientWebsockets(sockets)
 

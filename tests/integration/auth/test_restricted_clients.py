@@ -453,6 +453,44 @@ def test_daemon_does_not_connect_to_internal_addresses(
             service.accept()
 
 
+def test_volume_is_copied_and_moved_between_members(cluster: Cluster, newcomer: Client) -> None:
+    member = cluster[1]
+    client = newcomer.trust(cluster.members, ["ours"])
+    client.lxc(member, "remote", "add", "corp", member.address, "--accept-certificate", "--project", "ours")
+    client.lxc(member, "remote", "switch", "corp")
+    for command in (
+        "create default first --target m1",
+        "copy default/first default/second --target m1 --destination-target m2",
+        "snapshot default first later",
+        "copy default/first default/second --target m1 --destination-target m2 --refresh",
+        "move default/second default/third --target m2 --destination-target m3 --mode push",
+        "delete default third/later --target m3",
+        "delete default third",
+        "delete default first",
+    ):
+        client.lxc(member, "storage", "volume", *command.split())
+
+
+def test_operation_of_the_cluster_opens_no_other_destination(cluster: Cluster, tenant: Client) -> None:
+    member = cluster[1]
+    sending = tenant.call(member, "POST", f"{VOLUMES}/web?project=ours", {"name": "x", "migration": True}, wait=False)
+    url = f"https://127.0.0.1:1/1.0/operations/{sending['id']}"
+    certificate = member.get("/1.0")["environment"]["certificate"]
+    source = {"type": "migration", "mode": "pull", "operation": url, "certificate": certificate}
+
+    def pull(**changes: object) -> None:
+        body = {"name": "x", "source": source | {"secrets": sending["metadata"], **changes}}
+        tenant.call(member, "POST", f"{VOLUMES}?project=ours", body)
+
+    for changes in ({"certificate": tenant.pem}, {"operation": f"{url}/../../../internal/ready"}):
+        with pytest.raises(ApiError, match="for a restricted client"):
+            pull(**changes)
+    with pytest.raises(ApiError, match="rejected the websocket connection.*permission denied"):
+        pull(secrets={name: f"{secret}&project=default" for name, secret in sending["metadata"].items()})
+    pull()  # The address is not used.
+    member.delete(f"{VOLUMES}/x?project=ours")
+
+
 @pytest.mark.parametrize("number", [1, 2], ids=["direct", "through-member"])
 def test_operation_secrets_are_shown_to_creator_and_administrators(
     cluster: Cluster, tenant: Client, newcomer: Client, cluster_fingerprint: str, number: int
