@@ -251,9 +251,10 @@ def update(
         tx, old.project, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
     validation.check_root_disk(old.container, expanded_devices)
-    if is_restored:
-        volatile_keys = volatile.without_foreign_macs(tx.peek, old.project, volatile_keys)
-    else:
+    volatile_keys = volatile.with_own_macs(
+        tx.peek, old.project, old.status.volatile, volatile_keys, is_restored=is_restored
+    )
+    if not is_restored:
         validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
         validation.check_addresses(tx, old.container.member, expanded_devices, old.devices)

@@ -5,11 +5,11 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 
-from lxdnode.drivers.config import interface_name, is_true, mac_address
+from lxdnode.drivers.config import interface_name, is_true, mac_address, without_empty
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Status
 from lxdnode.node.projects.addresses import are_separated
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
@@ -40,15 +40,35 @@ def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
 def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> dict[str, str]:
     """Drop the MAC addresses that a container may not share with another project, so that it gets new ones.
 
-    A backup could otherwise not be imported, nor a copied snapshot restored, while its original exists.
+    A backup could otherwise not be imported, nor a container copied, while its original exists.
     """
+    foreign = dict(_foreign_macs(view, project, volatile))
+    return {key: value for key, value in volatile.items() if key not in foreign}
 
-    def is_foreign(address: str) -> bool:
-        claim = view.get(CLAIMS, address, MACS)
-        holder = view.get(CONTAINERS, claim.owner.partition(":")[2]) if claim else None
-        return holder is not None and are_separated(view, project, holder.project)
 
-    return {key: value for key, value in volatile.items() if not (key.endswith(".hwaddr") and is_foreign(value))}
+def with_own_macs(
+    view: View, project: str, old: Mapping[str, str], given: Mapping[str, str], *, is_restored: bool
+) -> dict[str, str]:
+    """Keep a container's MAC addresses if an update brings those of its original in a separated project.
+
+    A copied snapshot has them, and so does the update that ends `lxc copy --refresh`, which is recognized by the
+    original's UUID. Any other attempt to set such an address is left to be refused.
+    """
+    kept = {
+        key: old.get(key, "")
+        for key, holder in _foreign_macs(view, project, given)
+        if is_restored or given.get(UUID, "") == (view.get(STATUS, holder) or Status()).volatile.get(UUID)
+    }
+    return without_empty({**given, **kept})
+
+
+def _foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield (key, container ID) for each MAC address that a container of a separated project has claimed."""
+    for key, address in volatile.items():
+        if key.endswith(".hwaddr") and (claim := view.get(CLAIMS, address, MACS)):
+            id = claim.owner.partition(":")[2]
+            if (holder := view.get(CONTAINERS, id)) and are_separated(view, project, holder.project):
+                yield key, id
 
 
 def merge_update(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:

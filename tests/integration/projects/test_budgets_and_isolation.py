@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.harness.projects import SHARED_IMAGES, create, delete_containers, temporary_project
+from tests.harness.projects import SHARED_IMAGES, create, delete_containers, lxc, temporary_project
 from tests.harness.restricted import Client
 
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
@@ -67,6 +67,24 @@ def test_container_inherits_no_logs(cluster: Cluster, member: Daemon) -> None:
     directory = leave_log(cluster[3])
     delete_containers(member, "p")
     assert not directory.exists()
+
+
+def test_copy_in_another_project_keeps_its_own_mac_address(member: Daemon) -> None:
+    def mac(project: str) -> str:
+        return str(member.get(f"/1.0/instances/web?project={project}")["config"]["volatile.eth0.hwaddr"])
+
+    refresh = "copy web web --target-project standby --target m1 --refresh"
+    with temporary_project(member, "standby"):
+        create(member, "p", "web", target="m1")
+        lxc(member, "p", "snapshot web first")
+        lxc(member, "p", refresh)
+        own = mac("standby")
+        for project, command in (("p", refresh), ("standby", "restore web first")):
+            lxc(member, project, command)
+            assert mac("standby") == own != mac("p")
+        create(member, "standby", "unrelated")
+        with pytest.raises(AssertionError, match="already defined on another NIC"):
+            lxc(member, "standby", f"config set unrelated volatile.eth0.hwaddr={mac('p')}")
 
 
 def test_dynamic_lease_of_another_project_cannot_be_taken(
