@@ -359,13 +359,9 @@ def check_volume(driver: str, config: Mapping[str, str], owner: str = "") -> Non
             raise InvalidKey(with_remedy(_UNKNOWN_VOLUME_KEY.format(owner=owner, key=name), remedy))
 
 
-def known_volume_keys(driver: str, config: Mapping[str, str], *, has_quotas: bool = False) -> dict[str, str]:
-    """Filter a volume configuration, such as another server's, down to the keys that every pool of a driver accepts.
-
-    Args:
-        has_quotas: The pool is known to enforce `size`, which only some `dir` pools do.
-    """
-    optional = ("lvm.stripes", "lvm.stripes.size", *(["size"] if driver == "dir" and not has_quotas else []))
+def known_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
+    """Filter a volume configuration, such as another server's, down to the keys that all pools of a driver take."""
+    optional = ("lvm.stripes", "lvm.stripes.size")
     known = VOLUME.known(config).items()
     return {name: value for name, value in known if _applies_to(driver, name, _VOLUME_DRIVERS) and name not in optional}
 

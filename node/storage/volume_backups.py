@@ -171,9 +171,7 @@ class VolumeBackups:
             content_type=saved.content_type,
         )
         driver = volume.keys_of(self._node.store.view().get_by_name(POOLS, pool)[1].driver)
-        target = drop_unsupported_keys(
-            CopyTarget(pool, volume, requestor), driver, has_quotas=self._copies.has_quotas(pool)
-        )
+        target = drop_unsupported_keys(CopyTarget(pool, volume, requestor), driver)
         await self._node.store.dry_run_pure(
             lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, pool), target.volume)
         )
@@ -187,9 +185,7 @@ class VolumeBackups:
         """Create a volume and its snapshots from a decompressed backup that `prepare_import` has accepted."""
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
         saved = [snapshot.to_snapshot() for snapshot in index.config.volume_snapshots]
-        snapshots = await compute(
-            partial(validated_snapshots, saved, driver, has_quotas=self._copies.has_quotas(target.pool))
-        )
+        snapshots = await compute(validated_snapshots, saved, driver)
         is_limited = self._copies.needs_transfer_quota(target)
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:

@@ -122,10 +122,6 @@ class VolumeCopies:
             )
         return CopySource(holders[self._node.member], snapshot, volume_only)
 
-    def has_quotas(self, pool: str) -> bool:
-        """Return whether a pool on this member can enforce the size of a copy."""
-        return self._pools.driver(pool).capabilities.quotas
-
     def needs_transfer_quota(self, target: CopyTarget) -> bool:
         """Return whether a volume must get a quota before it receives files from a backup or another server."""
         is_limited = self._pools.disk_limit(target.pool, target.volume.project).needs_transfer_quota
@@ -179,8 +175,7 @@ class VolumeCopies:
         view = self._node.store.view()
         origin = msgspec.structs.replace(volumes_db.locate(view, source.id)[1], config=source.volume(view).config)
         config, driver = origin.config, origin.keys_of(self._pools.driver(target.pool).name)
-        keeps_size = self.has_quotas(target.pool) or not self.has_quotas(volumes_db.locate(view, source.id)[0])
-        known = keys.known_volume_keys(driver, config, has_quotas=keeps_size)
+        known = keys.known_volume_keys(driver, config)
         requested = target.volume.config
         wanted = {key: value for key, value in requested.items() if key in known or config.get(key) != value}
         full_config = without_empty(snapshots_db.with_idmap_keys(known | wanted, config))
@@ -276,7 +271,7 @@ class VolumeCopies:
     def _for_target_pool(self, target: CopyTarget, snapshots: Iterable[VolumeSnapshot]) -> dict[str, VolumeSnapshot]:
         """Return the snapshots under new IDs, with only the keys that the target pool supports."""
         driver = target.volume.keys_of(self._pools.driver(target.pool).name)
-        known = partial(keys.known_volume_keys, driver, has_quotas=self.has_quotas(target.pool))
+        known = partial(keys.known_volume_keys, driver)
         kept = (msgspec.structs.replace(snapshot, config=known(snapshot.config)) for snapshot in snapshots)
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
 

@@ -87,10 +87,9 @@ class VolumeMigrations:
         with interruptible():
             header = await sink.receive_header()
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
-        has_quotas = self._copies.has_quotas(target.pool)
-        target = drop_unsupported_keys(target, driver, has_quotas=has_quotas)
+        target = drop_unsupported_keys(target, driver)
         sent = [*map(_snapshot_record, header.snapshots)]
-        snapshots = await compute(partial(validated_snapshots, sent, driver, has_quotas=has_quotas))
+        snapshots = await compute(validated_snapshots, sent, driver)
         old = self._copies.volume_to_refresh(target)
         if (old or snapshots) and "delete" not in header.features and not target.volume.is_block:
             raise NodeError(
@@ -169,25 +168,25 @@ async def _set_transfer_quota(driver: Driver, volume: HostVolume, size: int) -> 
     await driver.set_quota(volume, size and max(TRANSFER_QUOTA_FACTOR * size, used + size))
 
 
-def drop_unsupported_keys(target: CopyTarget, driver: str, *, has_quotas: bool = False) -> CopyTarget:
+def drop_unsupported_keys(target: CopyTarget, driver: str) -> CopyTarget:
     """Return a migration target without the volume keys that are unsafe or unsupported by `driver`.
 
     LXD drops unsupported keys too, because the client sends all keys of the source.
     """
     volume = target.volume
-    known = _validated_config(driver, volume.config, volume.name, has_quotas)
+    known = _validated_config(driver, volume.config, volume.name)
     if left_out := sorted(key for key, value in volume.config.items() if known.get(key) != value):
         logger.warning("dropping unsupported or unsafe volume configuration", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
 
 
-def _validated_config(driver: str, config: Mapping[str, str], owner: str, has_quotas: bool) -> dict[str, str]:
+def _validated_config(driver: str, config: Mapping[str, str], owner: str) -> dict[str, str]:
     """Return the safe configuration keys that a storage driver supports.
 
     Raises:
         NodeError: A key has an invalid value.
     """
-    known = keys.without_unsafe_options(keys.known_volume_keys(driver, config, has_quotas=has_quotas))
+    known = keys.without_unsafe_options(keys.known_volume_keys(driver, config))
     try:
         keys.check_volume(driver, known, owner)
     except InvalidKey as error:
@@ -212,9 +211,7 @@ def _snapshot_record(message: Snapshot) -> VolumeSnapshot:
     )
 
 
-def validated_snapshots(
-    snapshots: Sequence[VolumeSnapshot], driver: str, *, has_quotas: bool = False
-) -> list[VolumeSnapshot]:
+def validated_snapshots(snapshots: Sequence[VolumeSnapshot], driver: str) -> list[VolumeSnapshot]:
     """Return snapshots from another server with only safe, supported keys, and with times that keep their order.
 
     Raises:
@@ -225,7 +222,7 @@ def validated_snapshots(
     records, now, created_at = [], time.time(), 0.0
     for snapshot in snapshots:
         snapshots_db.check_name(snapshot.name)
-        config = _validated_config(driver, snapshot.config, snapshot.name, has_quotas)
+        config = _validated_config(driver, snapshot.config, snapshot.name)
         created_at = max(min(snapshot.created_at or now, now), created_at + _MIN_SNAPSHOT_SPACING)
         expires_at = max(snapshot.expires_at, 0)
         records.append(msgspec.structs.replace(snapshot, config=config, created_at=created_at, expires_at=expires_at))

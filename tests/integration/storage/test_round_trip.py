@@ -193,7 +193,7 @@ def create_pool(stack: ExitStack, members: list[Daemon], name: str, driver: str)
 
 def create_originals(site: Site) -> None:
     server = site.near
-    size = {} if site.driver == "dir" else {"size": f"{SIZE_MIB}MiB"}
+    size = {"size": f"{SIZE_MIB}MiB"}
     url = "/1.0/instances/original"
     root = {"type": "disk", "path": "/", "pool": "main"} | size
     source = {"type": "image", "alias": "busybox"}
@@ -270,6 +270,8 @@ def check_instance(site: Site, way: Way, age: str, size_mib: int) -> None:
 def check_volume(site: Site, way: Way, age: str, size_mib: int) -> None:
     server = site.server(way)
     reader = site.reader(way)
+    volume = server.get(f"{POOLS}/{way.pool}/volumes/custom/copy?project={way.project}")
+    assert volume["config"]["size"] == f"{SIZE_MIB}MiB"
     url = f"/1.0/instances/{reader}?project={way.project}"
     server.patch(url, {"devices": {"copy": {"type": "disk", "pool": way.pool, "source": "copy", "path": "/mnt"}}})
     try:
@@ -296,8 +298,6 @@ def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str
         site.near.lxc(*prefix, *shlex.split(command))
     check = check_volume if kind == "volume" else check_instance
     size_mib = 0 if site.driver == "dir" else SIZE_MIB
-    if (site.driver, kind) == ("btrfs", "volume") and "foreign" in way.commands:
-        size_mib = 0  # The volume had no size while it was on `dir`.
     check(site, way, "old" if way.holds == "old" else "current", size_mib)
 
     url = f"{POOLS}/{way.pool}/volumes/custom/copy" if kind == "volume" else "/1.0/instances/copy"

@@ -81,7 +81,7 @@ def test_volume_is_copied_and_moved_between_pools(cluster: Cluster) -> None:
     cluster[1].delete(f"{POOLS}/far")
 
 
-def test_copy_drops_keys_unsupported_by_target_pool(cluster: Cluster) -> None:
+def test_copy_keeps_a_size_that_the_target_pool_cannot_enforce(cluster: Cluster) -> None:
     """`lxc` sends all keys of the source."""
     for driver in ("btrfs", "dir"):
         cluster[1].post(POOLS, {"name": driver, "driver": driver})
@@ -89,7 +89,7 @@ def test_copy_drops_keys_unsupported_by_target_pool(cluster: Cluster) -> None:
     source = {"type": "copy", "name": "small", "pool": "btrfs"}
     asked: dict[str, Any] = {"name": "large", "config": {"size": "20MB", "user.x": "y"}, "source": source}
     cluster[3].post(f"{POOLS}/dir/volumes/custom?target=m2", asked)
-    assert cluster[1].get(f"{POOLS}/dir/volumes/custom/large")["config"] == {"user.x": "y"}
+    assert cluster[1].get(f"{POOLS}/dir/volumes/custom/large")["config"] == asked["config"]
     cluster[3].post(f"{POOLS}/dir/volumes/custom?target=m2", asked | {"name": "other", "config": {"size": "30MB"}})
     assert cluster[1].get(f"{POOLS}/dir/volumes/custom/other")["config"] == {"size": "30MB"}
     cluster[1].delete(f"{POOLS}/dir/volumes/custom/other")

@@ -61,4 +61,4 @@ def test_some_keys_are_immutable() -> None:
 def test_copy_keeps_keys_supported_by_target_driver() -> None:
     config = {"size": "1GB", "block.filesystem": "xfs", "user.x": "y", "zfs.use_refquota": "true"}
     assert keys.known_volume_keys("btrfs", config) == {"size": "1GB", "user.x": "y"}
-    assert keys.known_volume_keys("dir", config | {"unknown.key": "x"}) == {"user.x": "y"}
+    assert keys.known_volume_keys("dir", config | {"unknown.key": "x"}) == {"size": "1GB", "user.x": "y"}
