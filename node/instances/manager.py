@@ -94,12 +94,15 @@ class ContainerManager:
             nursery.start_soon(repair_quotas, self._node, self._storage)
             nursery.start_soon(logs.expire_periodically, self._node)
             nursery.start_soon(self.refreshes.delete_replaced_files)
+            interrupted = self.evacuations.interrupted_moves()  # Before new moves can begin.
             task_status.started()
             self.boot.may_start.set()
             await self.boot.start_containers(
                 lambda id: held is None or id in held or id not in takeover.ran_before_ready
             )
             self.boot.done.set()
+            for id in interrupted:
+                nursery.start_soon(self.evacuations.finish_move, id)
 
     async def _recover(self, nursery: trio.Nursery) -> None:
         await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)

@@ -17,8 +17,11 @@ from lxdnode.node.instances import placement
 from lxdnode.node.instances.autostart import int_config
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps, Relocation, Resumption
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.failover.policy import is_protected
+from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
@@ -26,6 +29,8 @@ from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 _LOCK = "evacuation"
+_RETRY_INTERVAL = 2.0
+"""Seconds between attempts to start a container whose member is unreachable."""
 _SETTLE_TIMEOUT = 60.0
 """Seconds to wait for the creation, deletion or move of a container that is in progress."""
 
@@ -86,6 +91,35 @@ class Evacuations:
         former = self._get(id).name
         await self._relocate(job, id, target, policy.MIGRATE, name)
         await self._start_or_return(job, id, self._node.member, former)
+
+    def interrupted_moves(self) -> list[str]:
+        """Return the IDs of the containers that the previous daemon process stopped in `move_with_restart`."""
+        statuses = self._node.store.view().all(STATUS)
+        return [id for id, status in statuses if status.stopped_for and self._awaits_restart(id)]
+
+    async def finish_move(self, id: str) -> None:
+        """Start a container of `interrupted_moves` on whichever member has it now. Failures are logged."""
+        job = Job(f"member:{self._node.member}", lambda _text: None)
+        with log_recovery_errors(container=id):
+            while self._awaits_restart(id):
+                try:
+                    await self._wait_until_settled(id)
+                    if self._get(id).container.member == self._node.member:
+                        await self.steps.finish_stop(id, job.requestor)
+                    await self._start(job, id)
+                    return
+                except Unavailable:
+                    await trio.sleep(_RETRY_INTERVAL)
+
+    def _awaits_restart(self, id: str) -> bool:
+        """Return whether this member stopped a container, and no evacuation, restore or failover will start it."""
+        view = self._node.store.view()
+        member = self._node.member
+        if view.get(CONTAINERS, id) is None or settings_of(view, member).evacuated:
+            return False
+        instance = expand(view, id)
+        is_left_to_failover = instance.container.member == member and is_protected(view, id)
+        return instance.status.stopped_for == member and db.origin_of(instance) != member and not is_left_to_failover
 
     async def _run(
         self,

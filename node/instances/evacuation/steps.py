@@ -66,6 +66,12 @@ class EvacuationSteps:
             if live := self._runner.live(id):
                 await self._stop(id, self._node.member, requestor, live)
 
+    async def finish_stop(self, id: str, requestor: str) -> None:
+        """Complete a shutdown that the previous daemon process began, unless the container has been started since."""
+        async with self._node.locks.hold(id, "stop"):
+            if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
+                await self._stop(id, member, requestor, live)
+
     async def _stop(self, id: str, member: int, requestor: str, live: ContainerHandle) -> None:
         """Stop a locked container, after recording that it must run again."""
         is_stopping = bool(self._get(id).status.stopped_for)  # An interrupted attempt may have begun the shutdown.

@@ -136,6 +136,23 @@ def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, memb
 
 
 @pytest.mark.slow
+def test_container_runs_again_after_an_interrupted_stateless_move(cluster: Cluster, members: Members) -> None:
+    members.create("c", start=False, config={"boot.autostart": "false", "boot.host_shutdown_timeout": "300"})
+    members.api.call("POST", f"{INSTANCES}/c/files?path=/sbin/init", SLOW_INIT, {"X-LXD-mode": "0755"})
+    members.api.lxc("start", "c")
+    home = cluster[1].directory / "storage-pools/default/containers/c/rootfs/root"
+    within(20, "the guest has booted", (home / "booted").exists)
+    start_operation(cluster[1], f"{INSTANCES}/c?target=m3", {"migration": True, "live": False})
+    within(60, "the guest shuts down", (home / "stopping").exists)
+    cluster[1].kill()
+    cluster[1].start().wait_ready()
+    (home / "booted").unlink()
+    (home / "go").touch()
+    within(60, "the guest has booted again", (home / "booted").exists)
+    within(30, "the status", lambda: members.states() == {"c": (True, "Running")})
+
+
+@pytest.mark.slow
 @requires_criu
 @pytest.mark.extension("clustering_evacuation_live")
 def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
