@@ -105,9 +105,10 @@ class LocalState:
 
     def names(self, kind: str) -> list[str]:
         """Return the sorted names of all local state entries of one kind."""
+        changes = self._changes.copy()  # A transaction function may call this in a thread.
         directory = self._directory / kind
         exists = {path.name: path.name[0] != "." for path in directory.iterdir()} if directory.exists() else {}
-        exists |= {key[1]: change.content is not None for key, change in self._changes.items() if key[0] == kind}
+        exists |= {key[1]: change.content is not None for key, change in changes.items() if key[0] == kind}
         return sorted(name for name in exists if exists[name])
 
     def all(self, kind: str, type: type[N]) -> Iterator[tuple[str, N]]:
