@@ -106,7 +106,8 @@ class Evacuations:
                     await self._wait_until_settled(id)
                     if self._get(id).container.member == self._node.member:
                         await self.steps.finish_stop(id, job.requestor)
-                    await self._start(job, id)
+                    if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts it.
+                        await self._start(job, id)
                     return
                 except Unavailable:
                     await trio.sleep(_RETRY_INTERVAL)

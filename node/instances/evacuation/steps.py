@@ -8,7 +8,7 @@ import msgspec
 import structlog
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.autostart import shutdown_timeout
 from lxdnode.node.instances.backups.db import list_backups
@@ -67,8 +67,14 @@ class EvacuationSteps:
                 await self._stop(id, self._node.member, requestor, live)
 
     async def finish_stop(self, id: str, requestor: str) -> None:
-        """Complete a shutdown that the previous daemon process began, unless the container has been started since."""
+        """Complete a shutdown that the previous daemon process began, unless the container has been started since.
+
+        Raises:
+            Unavailable: The database does not show the container's last start or stop yet.
+        """
         async with self._node.locks.hold(id, "stop"):
+            if self._runner.reports.pending_report(id):
+                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
                 await self._stop(id, member, requestor, live)
 

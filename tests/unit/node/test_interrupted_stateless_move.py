@@ -1,0 +1,50 @@
+"""When a restarted daemon may start a container that it had stopped for a move."""
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.evacuation.db import set_stopped_for
+from lxdnode.node.instances.evacuation.manager import Evacuations
+from lxdnode.node.instances.evacuation.steps import EvacuationSteps
+from lxdnode.node.instances.records import STOPPED
+from lxdnode.node.instances.running.status_writer import StatusReport
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.state import Locks
+from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.fsm.watch import Watch
+
+
+@pytest.mark.parametrize("obstacle", ["none", "stop without quorum", "host shutdown"])
+async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.testing.MockClock) -> None:
+    tx = Tx(State())
+    tx.put(POOLS, "p", Pool(name="default", driver="dir"))
+    tx.register_name(KIND, "default", "p")
+    profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
+    instance_db.reserve(tx, "c", instance_db.ContainerSpec(name="c"), instance_db.Host(1, 7, Range(65536, 65536)), "op")
+    instance_db.mark_created(tx, "c")
+    set_stopped_for(tx, "c", 1)
+    node: Any = SimpleNamespace(
+        member=1, peers=None, locks=Locks(), shutdown=trio.Event(), wait_until_ready=AsyncMock()
+    )
+    node.store = SimpleNamespace(view=lambda: tx)
+    node.log = SimpleNamespace(watch=lambda *_: Watch(set(), frozenset()))
+    pending = {"c": StatusReport(STOPPED)} if obstacle == "stop without quorum" else {}
+    runner = Mock(live=lambda _id: None, start=AsyncMock(), reports=Mock(pending_report=pending.get))
+    if obstacle == "host shutdown":
+        node.shutdown.set()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Evacuations(node, EvacuationSteps(node, Mock(runner=runner), Mock())).finish_move, "c")
+        await trio.sleep(1)
+        if pending.pop("c", None):
+            instance_db.transition(tx, "c", STOPPED, last_state__power="STOPPED")
+    assert runner.start.await_count == (obstacle == "none")
