@@ -32,6 +32,7 @@ from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import Network
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.store import applied_index
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair
 from lxdnode.raft.errors import Stale
@@ -138,7 +139,8 @@ def _hold_or_fail_syncs() -> None:
     sync = os.fdatasync
 
     def slow(descriptor: int) -> None:
-        while flag("slow").exists() and threading.current_thread() is not threading.main_thread():
+        is_local = sys._getframe(1).f_globals["__name__"] in (local_state.__name__, applied_index.__name__)
+        while flag("slow").exists() and not is_local and threading.current_thread() is not threading.main_thread():
             time.sleep(POLL_INTERVAL)
         sync(descriptor)
 

@@ -22,7 +22,7 @@ _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A one-member cluster and a server to join it, with faults enabled by flag files DIRECTORY.WORD.
 
-    `slow` blocks fdatasync in worker threads. `caught-up` and `parts` pause the join after that step, and `parts-fails`
+    `slow` blocks the syncs of the Raft log. `caught-up` and `parts` pause the join after that step, and `parts-fails`
     fails it there. `takes` reuses a non-empty dir pool, as LVM and ZFS do. `ends` sends SIGTERM while the old database
     is closed. `unsynced` fails the sync of the database exchange. `key-fails` fails the key replacement. `emptied`
     pauses a leaving member.
