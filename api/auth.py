@@ -133,6 +133,7 @@ _TRUSTED, _MEMBERS, _UNTRUSTED, _UNTRUSTED_PER_ADDRESS = 32, 64, 8, 2
 _PER_ACCOUNT = 16
 """Maximum concurrent requests of one account of restricted clients."""
 _STATE_PATH = re.compile(r"/1\.0/(instances|containers)(/[^/]+/state)?")
+_GUEST_PATH = re.compile(r"/1\.0/(instances|containers)/[^/]+/(exec|console|files)")
 MAX_UNTRUSTED_CONNECTIONS = 512
 """Maximum concurrent connections from untrusted clients, including those in the TLS handshake."""
 MAX_HANDSHAKE_QUEUE = 1024
@@ -142,6 +143,11 @@ MAX_HANDSHAKE_QUEUE = 1024
 def is_essential(method: str, path: str) -> bool:
     """Return whether a request reads, deletes, starts or stops, which a client needs in order to free its budgets."""
     return method in ("GET", "HEAD", "DELETE") or (method == "PUT" and bool(_STATE_PATH.fullmatch(path)))
+
+
+def needs_history_budget(method: str, path: str) -> bool:
+    """Return whether a request is refused once its client has used up the budget for the history."""
+    return not (is_essential(method, path) or _GUEST_PATH.fullmatch(path))
 
 
 class RequestLimiter:

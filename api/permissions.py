@@ -1,13 +1,9 @@
 """The permissions that routes declare, and the step that enforces them on clients that are restricted to projects."""
 
-import shutil
-from collections.abc import AsyncIterator
-from contextlib import closing
 from enum import Enum
 
 from lxdnode.api.request import ApiRequest
-from lxdnode.drivers.config import format_size
-from lxdnode.node.errors import Forbidden, TooLarge
+from lxdnode.node.errors import Forbidden
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.projects.uploads import Decompression, Upload
@@ -77,16 +73,11 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
         request.require_feature(_FEATURES[permission])
 
 
-def limit_upload(request: ApiRequest, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Limit the size of a restricted client's image or backup, which is stored beside the database until it is checked.
-
-    The iterator raises TooLarge once the project's uploads exceed its `limits.disk`, or this one half of the free
-    space.
-    """
+def limit_upload(request: ApiRequest) -> Upload | None:
+    """Return the bound on the size of a restricted client's backup, or None for an administrator."""
     if request.caller.is_admin:
-        return chunks
-    upload = Upload(request.node.store.view(), request.project)
-    return _counted(chunks, upload, shutil.disk_usage(request.node.directory).free // 2)
+        return None
+    return Upload(request.node.store.view(), request.project, request.services.containers.backups.directory)
 
 
 def limit_decompression(request: ApiRequest) -> Decompression | None:
@@ -94,14 +85,3 @@ def limit_decompression(request: ApiRequest) -> Decompression | None:
     if request.caller.is_admin:
         return None
     return Decompression(request.node.store.view(), request.project, request.services.containers.backups.directory)
-
-
-async def _counted(chunks: AsyncIterator[bytes], upload: Upload, limit: int) -> AsyncIterator[bytes]:
-    with closing(upload):
-        async for chunk in chunks:
-            upload.add(len(chunk))
-            if upload.size > limit:
-                raise TooLarge(
-                    f"The upload is larger than {format_size(limit)}, which is half of this member's free disk space"
-                )
-            yield chunk

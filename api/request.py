@@ -15,7 +15,7 @@ import msgspec
 import quart
 import trio
 
-from lxdnode.api.auth import RequestLimiter, Slot, identify
+from lxdnode.api.auth import RequestLimiter, Slot, identify, needs_history_budget
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute, origin
 from lxdnode.node import budgets
@@ -375,15 +375,20 @@ class ApiRequest:
 
         Raises:
             Forbidden: The caller's trust was revoked while the request waited for the slot.
-            OverBudget: The request could start an operation, and the caller has too many.
+            OverBudget: The request could start an operation, and the caller has too many or has changed too much.
         """
         async with self._limiter.acquire(self.caller) as slot:
             if not self.node.trust.may_proceed(self.caller):
                 raise Forbidden
             if self.method not in ("GET", "HEAD"):
                 self.node.operations.ledger.check(budgets.current_account())
+            self._check_history_budget()
             self._body.slot = slot
             yield
+
+    def _check_history_budget(self) -> None:
+        if (account := self.caller.account()) and needs_history_budget(self.method, self.path):
+            self.node.store.history_allowance.check(account)
 
     def message_charge(self, caller: Caller | None) -> budgets.Charge:
         """Return a charge for a websocket's unread messages, which count among the requests of `caller`."""
@@ -416,16 +421,20 @@ class ApiRequest:
         Raises:
             Invalid: The body is malformed or does not match the type.
             TooLarge: The body exceeds the caller's size limit.
+            OverBudget: As for `body`.
         """
-        return await decode(await self._body.read(self.limit), kind)
+        return await decode(await self.body(self.limit), kind)
 
     async def body(self, limit: int = JSON_LIMIT) -> bytes:
         """Read the whole request body.
 
         Raises:
             TooLarge: The body exceeds `limit` bytes.
+            OverBudget: The caller has used up a budget while the body arrived.
         """
-        return await self._body.read(limit)
+        data = await self._body.read(limit)
+        self._check_history_budget()  # A client could start many requests within its budget, and withhold their bodies.
+        return data
 
     def stream(self) -> AsyncIterator[bytes]:
         """Iterate over the request body in chunks of at most 256 KiB, read from the connection on demand.

@@ -1,6 +1,6 @@
 """Budgets: how many bytes a restricted client or a project can make the daemon keep (doc/projects.md, "Budgets").
 
-This module declares all budgets, and counts those for memory. What is stored is measured instead, so that no counter
+This module declares all budgets, and counts those for memory and the history. The rest is measured, so that no counter
 has to survive a crash: records in `projects/record_budget.py`, and logs in `instances/logs.py`.
 """
 
@@ -10,6 +10,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import accumulate, islice, takewhile
 from typing import Any, NamedTuple, Self
+
+import trio
 
 from lxdnode.node.errors import OverBudget
 
@@ -54,6 +56,9 @@ LOGS = Budget(
     "delete recorded output with DELETE /1.0/instances/NAME/logs/FILE",
     "limits.logs",
 )
+HISTORY = Budget("changes in the history", 64 << 20, 0, "make fewer changes to large profiles and containers")
+HISTORY_REFILL = (16 << 20) / 3600
+"""Bytes per second by which the use of `HISTORY` falls."""
 LOGGED_SIZE = 16 << 10
 """Bytes of an error message in the daemon's log. A message may quote the client's input."""
 
@@ -84,10 +89,7 @@ class Ledger:
     def check(self, account: Hashable) -> None:
         """Raise OverBudget if an account has used up the budget."""
         if self.is_full(account):
-            raise OverBudget(
-                f"The clients of your projects have used their {self.budget.limit >> 20} MiB for "
-                f"{self.budget.subject} on this member: {self.budget.remedy}, and try again"
-            )
+            raise _used_up(self.budget, "try again")
 
     def admit(self, account: Hashable) -> "Charge":
         """Count a new item, or raise OverBudget."""
@@ -130,6 +132,34 @@ class Charge:
 
     def __exit__(self, *_: object) -> None:
         self.release()
+
+
+class Allowance:
+    """The use on this member of a budget that nothing releases, and that refills by `rate` bytes per second instead."""
+
+    def __init__(self, budget: Budget, rate: float) -> None:
+        self.budget = budget
+        self._rate = rate
+        self._refilled_at: dict[Hashable, float] = {}
+
+    def spend(self, account: Hashable, size: int) -> None:
+        """Count `size` bytes, even if the budget is used up."""
+        now = trio.current_time()
+        self._refilled_at[account] = max(self._refilled_at.get(account, now), now) + size / self._rate
+
+    def check(self, account: Hashable) -> None:
+        """Raise OverBudget if an account has used up the budget."""
+        now = trio.current_time()
+        seconds = self._refilled_at.get(account, now) - now - self.budget.limit / self._rate
+        if seconds > 0:
+            raise _used_up(self.budget, f"try again in {int(seconds) + 1} s")
+
+
+def _used_up(budget: Budget, retry: str) -> OverBudget:
+    return OverBudget(
+        f"The clients of your projects have used their {budget.limit >> 20} MiB for "
+        f"{budget.subject} on this member: {budget.remedy}, and {retry}"
+    )
 
 
 request_charge: ContextVar[Charge | None] = ContextVar("request_charge", default=None)

@@ -11,7 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api import image_transfer
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward, leave_witness
-from lxdnode.api.permissions import Permission, limit_upload
+from lxdnode.api.permissions import Permission
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -96,14 +96,17 @@ async def create_image(request: ApiRequest) -> Response:
     if is_json or first.lstrip()[:1] == b"{":
         request.keep(await _read_json_body(first, chunks))
         return await _create_from_source(request, await request.json(ImagesPost))
-    return await _receive(request, limit_upload(request, _with_first(first, chunks)), None)
+    return await _receive(request, _with_first(first, chunks), None)
 
 
 async def _receive(request: ApiRequest, chunks: AsyncIterator[bytes], token: Operation | None) -> Response:
     """Receive an image upload and start its import. A push `token`, if given, is consumed."""
     if token is not None:
         token.cancel()
-    incoming = request.services.images.incoming(limit_size=token is not None, project=token.project if token else "")
+    limited = "" if request.caller.is_admin else request.project
+    incoming = request.services.images.incoming(
+        limit_size=token is not None, project=token.project if token else limited
+    )
     async with incoming.received():
         try:
             wanted: UploadOptions | Invalid = await image_transfer.receive(request, chunks, incoming)

@@ -254,9 +254,11 @@ async def _import(request: ApiRequest) -> Response:
         member = placement.choose_member(view, request.node, workload)
     if member != request.node.member:
         return forward(request, member)
-    upload = limit_upload(request, request.stream())
     tarball = await importer.receive(
-        request.services.containers.backups.directory, upload, limit_decompression(request)
+        request.services.containers.backups.directory,
+        request.stream(),
+        limit_decompression(request),
+        limit_upload(request),
     )
     options = importer.ImportOptions(
         name=request.headers.get("x-lxd-name", ""),

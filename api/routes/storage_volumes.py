@@ -184,9 +184,11 @@ async def _import(request: ApiRequest) -> Response:
     if (member := await _choose_member(request, view)) != request.node.member:
         return forward(request, member)
     backups, project = request.services.storage.backups, request.project_for(VOLUMES_FEATURE)
-    upload = limit_upload(request, request.stream())
     tarball = await importer.receive(
-        request.services.containers.backups.directory, upload, limit_decompression(request)
+        request.services.containers.backups.directory,
+        request.stream(),
+        limit_decompression(request),
+        limit_upload(request),
     )
     async with Rollback() as undo:
         undo.add("remove the upload", tarball.discard)

@@ -118,9 +118,15 @@ async def check_split(image: Path, rootfs: Path | None) -> None:
     try:
         kind = detect(image)
         has_root = _SQUASHFS_HAS_ROOT if kind.squashfs else _HAS_ROOT
-        await sandbox.run(
-            "sh", "-c", _NO_TRAILING_DATA if rootfs else has_root, kind.tar, reads={"/image": image}, memory=kind.memory
-        )
+        async with sandbox.reader_slot():
+            await sandbox.run(
+                "sh",
+                "-c",
+                _NO_TRAILING_DATA if rootfs else has_root,
+                kind.tar,
+                reads={"/image": image},
+                memory=kind.memory,
+            )
         detect(rootfs or image)
     except DriverError as error:
         raise DriverError(message) from error
@@ -140,15 +146,16 @@ async def check_complete(archive: Path) -> None:
     # tar accepts a file that is cut between two members, which only a decompressor would notice.
     endings = "Block of NULs" if kind.extension == ".tar" else "Block of NULs|End of File"
     try:
-        await sandbox.run(
-            "bash",
-            "-c",
-            _ENDS_PROPERLY,
-            _decompress_option(kind),
-            endings,
-            reads={"/image": archive},
-            memory=kind.memory,
-        )
+        async with sandbox.reader_slot():
+            await sandbox.run(
+                "bash",
+                "-c",
+                _ENDS_PROPERLY,
+                _decompress_option(kind),
+                endings,
+                reads={"/image": archive},
+                memory=kind.memory,
+            )
     except DriverError as error:
         raise DriverError(message) from error
 
@@ -193,7 +200,8 @@ def _make_root(root: Path, image: Path) -> None:
 async def _extract(archive: Path, target: Path) -> None:
     try:
         kind = detect(archive)
-        await (_unsquash(archive, target) if kind.squashfs else _untar(archive, kind, target))
+        async with sandbox.reader_slot():
+            await (_unsquash(archive, target) if kind.squashfs else _untar(archive, kind, target))
     except DriverError as error:
         raise await _explain(error, archive, target) from None
 

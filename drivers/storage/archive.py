@@ -221,7 +221,8 @@ async def read(archive: Path, member: str) -> bytes | None:
     try:
         # The file size limit kills tar if the member is too large. `--occurrence` stops it at the first match.
         argv = ("prlimit", f"--fsize={_TEXT_LIMIT}", "tar", option, "--occurrence=1", "-O", "-xf", "/archive", member)
-        await sandbox.run(*argv, reads={"/archive": archive}, stdout=out, memory=sandbox.TAR_MEMORY)
+        async with sandbox.reader_slot():
+            await sandbox.run(*argv, reads={"/archive": archive}, stdout=out, memory=sandbox.TAR_MEMORY)
         return os.pread(out, _TEXT_LIMIT, 0)
     except DriverError as error:
         if "Not found in archive" in str(error):
@@ -271,6 +272,7 @@ async def _convert(archive: Path, target: Path, count: Count | None, *command: s
             await sandbox.run("prlimit", f"--fsize={max_size}", *command, "/archive", reads=reads, stdout=descriptor)
             return
         async with (
+            sandbox.reader_slot(),
             await trio.open_file(descriptor, "wb", closefd=False) as file,
             sandbox.running(*command, "/archive", name=command[0], reads=reads, stdout=subprocess.PIPE) as process,
         ):
@@ -286,9 +288,16 @@ async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]
         DriverError: Extraction failed, possibly after some blocks were yielded.
     """
     argv = ("tar", *_LITERAL_NAMES, "--occurrence=1", "-xOf", "/archive", member)
-    async with sandbox.running(
-        *argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE, memory=sandbox.TAR_MEMORY
-    ) as process:
+    async with (
+        sandbox.reader_slot(),
+        sandbox.running(
+            *argv,
+            name=f"reading {member}",
+            reads={"/archive": plain},
+            stdout=subprocess.PIPE,
+            memory=sandbox.TAR_MEMORY,
+        ) as process,
+    ):
         async for block in tar_transfer.blocks(process):
             yield bytes(block)
 
@@ -304,13 +313,14 @@ async def unpack(plain: Path, member: str, volume: Path, *, with_top: bool = Fal
     # tar skips a member whose whole name is stripped. The flag S leaves the targets of symlinks alone.
     rename = f"--transform=s,^{'/'.join(['[^/]*'] * depth)},.,S" if with_top else f"--strip-components={depth}"
     options = ("-p", *_ATTRIBUTES, rename, *_LITERAL_NAMES, "-C", "/volume")
-    await sandbox.run(
-        "tar",
-        *options,
-        "-xf",
-        "/archive",
-        member,
-        reads={"/archive": plain},
-        writes={"/volume": volume},
-        memory=sandbox.TAR_MEMORY,
-    )
+    async with sandbox.reader_slot():
+        await sandbox.run(
+            "tar",
+            *options,
+            "-xf",
+            "/archive",
+            member,
+            reads={"/archive": plain},
+            writes={"/volume": volume},
+            memory=sandbox.TAR_MEMORY,
+        )

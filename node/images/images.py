@@ -117,7 +117,7 @@ class Images:
             limit_size: Limit the size of a remote download by the free space.
             project: The project whose disk limit applies, if any.
         """
-        upload = Upload(self._node.store.view(), project) if project else None
+        upload = Upload(self._node.store.view(), project, self.directory) if project else None
         return IncomingImage(self.directory, limit_size=limit_size, upload=upload)
 
     async def import_upload(self, incoming: IncomingImage, options: UploadOptions, requestor: str) -> tuple[str, int]:

@@ -5,24 +5,31 @@ from collections import Counter
 from pathlib import Path
 
 from lxdnode.drivers.config import format_size
+from lxdnode.node.budgets import current_account
 from lxdnode.node.errors import TooLarge
 from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.projects.records import find_project
 from lxdnode.node.store.tables import View
 
 _received = Counter[str]()
-"""Bytes of the unfinished uploads, by project."""
+"""Bytes of the uploads that are being received or wait to be imported, by project."""
 _decompressed = Counter[str]()
 """Bytes of the decompressed backups that are being imported, by project."""
 
 
 class Upload:
-    """Counts one incoming file until `close`. All of a project's together must fit into its `limits.disk`."""
+    """Counts one incoming file in `directory` until `close`, which is due when it is removed or has a record.
 
-    def __init__(self, view: View, project: str) -> None:
+    All of a project's together must fit into its `limits.disk` and, if the project or the client is restricted, into
+    half of the free space.
+    """
+
+    def __init__(self, view: View, project: str, directory: Path) -> None:
         record = find_project(view, project)
         self._limit = limits.configured(record).get(limits.DISK) if record else None
         self._project = project
+        self._directory = directory
+        self._is_restricted = bool(current_account() or (record and restrictions.is_restricted(record)))
         self.size = 0
 
     def add(self, size: int) -> None:
@@ -31,6 +38,11 @@ class Upload:
             raise TooLarge(
                 f"The images and backups being received are larger than {format_size(self._limit)}, which is "
                 f'"{limits.DISK}" of project "{self._project}"'
+            )
+        if self._is_restricted and _received[self._project] + size > shutil.disk_usage(self._directory).free:
+            raise TooLarge(
+                "The images and backups that the project is importing are larger than half of this member's free "
+                "disk space. Import one at a time, or have an administrator free some space"
             )
         self.size += size
         _received[self._project] += size

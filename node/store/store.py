@@ -10,7 +10,9 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store import lifecycle_events
@@ -96,6 +98,8 @@ class Store:
         self.member = member
         self._commit_markers = CommitMarkers()
         self._evaluator = Evaluator()
+        self.history_allowance = budgets.Allowance(budgets.HISTORY, budgets.HISTORY_REFILL)
+        """Commits only count. The API refuses new requests, so that work which has begun can finish or roll back."""
 
     def view(self) -> View:
         """Return a snapshot of the locally applied database. Call `barrier` first for a linearizable read."""
@@ -248,6 +252,8 @@ class Store:
             if isinstance(outcome, Expired) and transaction is not None:
                 raise _too_old_error(transaction)
             if not isinstance(outcome, Conflict | Expired):
+                if account := origin.get().account:
+                    self.history_allowance.spend(account, _history_size(tx.state, change))
                 return result
             # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
             await trio.sleep(random.uniform(0, _BACKOFF_STEP * attempt))
@@ -425,6 +431,12 @@ class Store:
         known = dict(self.view().all(MEMBERS))
         members = [known[str(number)] for number in numbers if str(number) in known]
         return ", ".join(f"{member.name} ({member.address})" for member in members)
+
+
+def _history_size(before: State, change: Transaction) -> int:
+    """Return the bytes that a transaction adds to the history, which also keeps the values that it replaces."""
+    replaced = (before.get(write.table, write.group, write.name) for write in change.writes)
+    return len(encode(change)) + sum(len(record.value) for record in replaced if record)
 
 
 def _check_not_abandoned(outcome: Outcome, is_abandoned: bool) -> Outcome:

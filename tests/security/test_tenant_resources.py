@@ -181,3 +181,31 @@ def test_required_filters_cannot_be_removed(server: Daemon, tenant: Client, fing
                 tenant.call(server, "PATCH", f"/1.0/{owner}?project=p", {"devices": devices})
     within(30, "its own address works", lambda: can_use(7))
     assert not can_use(9)
+
+
+def test_large_changes_cannot_displace_the_history(server: Daemon, fingerprint: str, tmp_path: Path) -> None:
+    def change(number: int) -> None:
+        client.call(server, "PATCH", "/1.0/profiles/large?project=writer", {"description": str(number)})
+
+    # The budget outlives the project, so no other test may use its name.
+    with temporary_project(server, "writer", {"restricted": "true", **SHARED_IMAGES}):
+        client = Client.generate(tmp_path / "tenant").trust([server], ["writer"])
+        try:
+            create(server, "writer", "c", fingerprint)
+            server.post("/1.0/profiles?project=writer", {"name": "large", "config": {"user.data": "x" * 400_000}})
+            for number in range(80):
+                change(number)
+            with pytest.raises(ApiError, match="64 MiB for changes in the history.*try again in"):
+                for number in range(10):
+                    change(number)
+            server.patch("/1.0/profiles/large?project=writer", {"description": "by an administrator"})
+            for method, path, body in (
+                ("DELETE", "profiles/large", None),
+                ("PUT", "instances/c/state", {"action": "start"}),
+                ("POST", "instances/c/exec", {"command": ["true"]}),
+                ("PUT", "instances/c/state", {"action": "stop", "force": True}),
+                ("DELETE", "instances/c", None),
+            ):
+                client.call(server, method, f"/1.0/{path}?project=writer", body)
+        finally:
+            server.delete(client.url)

@@ -33,7 +33,7 @@ from lxdnode.node.instances.validation import default_profile, find_profiles_for
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS, Subvolume
 from lxdnode.node.operations.cancellation import interruptible
-from lxdnode.node.projects.uploads import Decompression
+from lxdnode.node.projects.uploads import Decompression, Upload
 from lxdnode.node.state import Node
 from lxdnode.node.storage.optimized_transfer import BACKEND
 from lxdnode.node.storage.records import POOLS
@@ -53,6 +53,7 @@ class Tarball:
     path: Path
     index: Index
     limit: Decompression | None = None
+    upload: Upload | None = None
 
     def discard(self) -> None:
         """Remove the tarball and its decompressed copy."""
@@ -60,6 +61,8 @@ class Tarball:
         large_files.unlink(self.decompressed_path)
         if self.limit:
             self.limit.close()
+        if self.upload:
+            self.upload.close()
 
     def check_unsigned(self) -> None:
         """Raise Forbidden if the backup could evade a disk limit unless this cluster has created it.
@@ -83,11 +86,14 @@ class Tarball:
         return self.path.with_name(f"{self.path.name}.plain")
 
 
-async def receive(directory: Path, chunks: AsyncIterator[bytes], limit: Decompression | None = None) -> Tarball:
+async def receive(
+    directory: Path, chunks: AsyncIterator[bytes], limit: Decompression | None = None, upload: Upload | None = None
+) -> Tarball:
     """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
 
     Args:
         limit: The bound on the decompressed tarball, if a restricted client sends it.
+        upload: Likewise for the file as it is sent. It counts until the tarball is discarded.
 
     Raises:
         Invalid: The upload is not a backup.
@@ -95,26 +101,30 @@ async def receive(directory: Path, chunks: AsyncIterator[bytes], limit: Decompre
     await trio.Path(directory).mkdir(mode=0o700, exist_ok=True)
     path = directory / f".import-{uuid.uuid4()}"
     try:
-        await _write(path, chunks)
+        await _write(path, chunks, upload)
         await archive.convert_squashfs(path, limit.add if limit else None)
         text = await archive.read(path, archive.INDEX)
         if text is None:
             raise Invalid("Backup is missing index.yaml")
-        return Tarball(path, await compute(backup_format.read_index, text), limit)
+        return Tarball(path, await compute(backup_format.read_index, text), limit, upload)
     except BaseException as error:
         large_files.unlink(path)
         if limit:
             limit.close()
+        if upload:
+            upload.close()
         if isinstance(error, DriverError):
             raise Invalid(str(error)) from None
         raise
 
 
-async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
+async def _write(path: Path, chunks: AsyncIterator[bytes], upload: Upload | None) -> None:
     block = bytearray()
     try:
         async with await trio.open_file(path, "wb") as file:
             async for chunk in chunks:
+                if upload:
+                    upload.add(len(chunk))
                 block += chunk
                 if len(block) >= _BLOCK:
                     await file.write(block)

@@ -1,6 +1,7 @@
 """The budgets of restricted clients for connections, requests, operations and events."""
 
 import ssl
+import tarfile
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 from quart.wrappers import Response
 from trio_websocket import ConnectionClosed, wrap_client_stream
 
@@ -15,9 +17,12 @@ from lxdnode.api import responses
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
+from lxdnode.drivers import cpu_work, sandbox
+from lxdnode.drivers.storage import archive
 from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller, Peer
 from lxdnode.node.certificates import db as certificate_db
+from lxdnode.node.errors import OverBudget
 from lxdnode.node.http.operation_websockets import CONTROL, OperationWebsockets
 from lxdnode.node.operations.events import Events
 from lxdnode.node.store.tables import Tx
@@ -181,3 +186,47 @@ async def test_command_line_is_shown_only_to_its_requestor() -> None:
             context: dict[str, Any] = {"command": ["password"]}
             events.request_served(Event("instance-exec", "/1.0/instances/c1", context, requestor={"username": user}))
             assert ("password" in await anext(listener)) == (user == "a")
+
+
+async def test_allowance_refills_up_to_its_limit(mock_clock: trio.testing.MockClock) -> None:
+    allowance = budgets.Allowance(replace(budgets.HISTORY, limit=100), 10)
+    for _ in range(2):
+        allowance.spend(ACCOUNT, 125)
+        allowance.check("other")
+        with pytest.raises(OverBudget, match="try again in 3 s"):
+            allowance.check(ACCOUNT)
+        mock_clock.jump(3)
+        allowance.check(ACCOUNT)
+        mock_clock.jump(1000)
+
+
+async def test_withheld_body_does_not_evade_the_history_budget(members: list[ApiMember]) -> None:
+    client = await members[0].connect_tls(PAIR)
+    head = b"POST /operation HTTP/1.1\r\nHost: lxd\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
+    await client.stream.send_all(head)
+    assert (await client.stream.receive_some()).startswith(b"HTTP/1.1 100")
+    members[0].node.store.history_allowance.spend(ACCOUNT, 2 * budgets.HISTORY.limit)
+    await client.stream.send_all(b"{}")
+    assert (await client.stream.receive_some()).startswith(b"HTTP/1.1 429")
+    assert (await send(members[1], "POST", "/wait")).status == 429
+
+
+async def test_archives_of_one_account_take_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+    gate = trio.Event()
+
+    async def run(*_argv: str, **_options: object) -> None:
+        started.append(cpu_work.origin.get().account)
+        await gate.wait()
+
+    monkeypatch.setattr(sandbox, "run", run)
+    (tmp_path / "tar").write_bytes(tarfile.TarInfo("a").tobuf())
+    async with trio.open_nursery() as nursery:
+        for account in ("a", "b", None) * 5:
+            cpu_work.origin.set(cpu_work.Origin(account=account))
+            nursery.start_soon(archive.read, tmp_path / "tar", "a")
+            nursery.start_soon(archive.unpack, tmp_path / "tar", "a", tmp_path)
+        await trio.testing.wait_all_tasks_blocked()
+        assert [started.count(account) for account in ("a", "b", None)] == [4, 4, 10]
+        gate.set()
+    assert len(started) == 30

@@ -1,7 +1,9 @@
 """The check of project limits and restrictions on transactions, and the declarations that it relies on."""
 
-from collections.abc import Callable
-from contextlib import closing
+import shutil
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, closing
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -9,8 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.drivers.storage import archive
 from lxdnode.node.errors import Forbidden, Invalid, TooLarge
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db
@@ -308,14 +312,37 @@ def test_restricted_container_cannot_take_all_ports_of_a_bridge() -> None:
         database.transact(creation("b", devices=nics | {"more": MANAGED_NIC}))
 
 
-def test_concurrent_uploads_share_the_disk_limit() -> None:
+def test_concurrent_uploads_share_the_disk_limit(tmp_path: Path) -> None:
     view = Database({"limits.disk": "100"}).view
-    with closing(Upload(view, "p")) as first, closing(Upload(view, "p")) as second:
+    with closing(Upload(view, "p", tmp_path)) as first, closing(Upload(view, "p", tmp_path)) as second:
         first.add(60)
         with pytest.raises(TooLarge, match="limits.disk"):
             second.add(60)
         first.close()
         second.add(100)
+
+
+async def test_received_backup_counts_until_it_is_discarded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def chunks() -> AsyncGenerator[bytes, None]:
+        yield b"BZ" * 15
+        yield b"BZ" * 15
+
+    async def read(*_: object) -> bytes:
+        return b"{name: c, backend: dir, pool: default}"
+
+    async def receive() -> importer.Tarball:
+        async with aclosing(chunks()) as body:
+            return await importer.receive(tmp_path, body, upload=Upload(view, "p", tmp_path))
+
+    view = Database({"restricted": "true"}).view
+    usage = shutil.disk_usage(tmp_path)._replace(free=100)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(archive, "read", read)
+    for _ in range(3):
+        waiting = await receive()
+        with pytest.raises(TooLarge, match="half of this member's free disk space"):
+            await receive()
+        waiting.discard()
 
 
 def nic(**keys: str) -> dict[str, dict[str, str]]:

@@ -32,7 +32,6 @@ _OWN = "a file that the daemon has made, where no container comes"
 ALLOWED_CALLS = {
     "api/routes/ui.py: trio.Path(file).read_bytes": "the built web UI, which is part of the installation",
     "api/forward.py: links.open": "a connection",
-    "api/permissions.py: shutil.disk_usage": "free space of the state directory",
     "api/routes/instance_files.py: open": "a descriptor of Root's",
     "drivers/images/metadata.py: archive.open": _TARBALL,
     "drivers/images/unpack.py: path.open": _TARBALL,
