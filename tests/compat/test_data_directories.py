@@ -39,6 +39,13 @@ def tables() -> dict[str, Table[Any]]:
     return result
 
 
+def contains(new: object, old: object) -> bool:
+    """Return whether a decoded record has all that an older one has. It may have further fields, at any depth."""
+    if isinstance(new, dict) and isinstance(old, dict):
+        return all(key in new and contains(new[key], value) for key, value in old.items())
+    return new == old
+
+
 def read_all(state: State) -> set[str]:
     """Decode and re-encode every record, and return the names of the tables in the state."""
     known = tables()
@@ -49,7 +56,7 @@ def read_all(state: State) -> set[str]:
                 old = state.get(name, group, id)
                 assert old is not None
                 kept = msgspec.msgpack.decode(known[name].encode(record, old))
-                assert kept == kept | msgspec.msgpack.decode(old.value)
+                assert contains(kept, msgspec.msgpack.decode(old.value))
     return set(state.tables)
 
 
