@@ -239,7 +239,7 @@ def _dns(network: str, directory: Path, config: Mapping[str, str]) -> tuple[str,
         return ()
     domain = NETWORK.value(config, "dns.domain")
     remote = [f"--addn-hosts={directory / _REMOTE_NAMES}"] if is_fan(config) else []
-    return (f"--interface-name=_gateway.{domain},{network}", "-s", domain, "-S", f"/{domain}/", *remote)
+    return ("-s", domain, "-S", f"/{domain}/", *remote, f"--interface-name=_gateway.{domain},{network}")
 
 
 def _users() -> dict[str, int]:
