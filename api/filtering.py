@@ -18,6 +18,8 @@ from lxdnode.node.trio_util import take_turn
 
 MAX_CHARACTERS, MAX_CLAUSES = 4096, 32
 """Limits on the size of a filter. They keep filters cheap, since untrusted clients can filter public images."""
+MAX_DOTS = 32
+"""Maximum number of dots in a field name. Each costs a lookup in every object."""
 _SLICE = 0.002
 """Seconds to filter before yielding to the event loop."""
 _MAX_STEPS = 1_000_000
@@ -108,6 +110,8 @@ def _clauses(tokens: list[str], budget: _Budget) -> list[_Clause]:
         if negated:
             rest.pop(0)
         field = _take(rest)
+        if field.count(".") > MAX_DOTS:
+            raise Invalid(f"Invalid filter: a field name has more than {MAX_DOTS} dots")
         negated ^= _take(rest, "eq", "ne") == "ne"
         clauses.append(_Clause(joined_by_or, negated, field, _comparison(_take(rest), budget)))
     return clauses

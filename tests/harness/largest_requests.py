@@ -193,7 +193,7 @@ class Tenant:
     def inputs(self, route: Route) -> Iterator[Input]:
         """Yield the largest inputs of a route. Each must be sent before the next one is requested."""
         self._set_running(route.path.endswith(("/exec", "/console")))
-        clauses = [f'config.{"a." * 40}b ne "(a|b)*c"'] * filtering.MAX_CLAUSES
+        clauses = [f'config.{"a." * (filtering.MAX_DOTS - 1)}b ne "(a|b)*c"'] * filtering.MAX_CLAUSES
         query = _keys(MAX_FIELDS - 5, "q") | {"recursion": "2", "filter": " and ".join(clauses), "path": NAME}
         query["long"] = "a" * MAX_VALUE_LENGTH
         if route.body is None or route.permission is Permission.ADMIN:
