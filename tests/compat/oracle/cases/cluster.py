@@ -1,6 +1,7 @@
 """Differential cases for a standalone server that becomes a cluster with one member."""
 
 from tests.compat.oracle.session import Session, case
+from tests.harness.daemons import within
 
 CLUSTER = "/1.0/cluster"
 MEMBERS = CLUSTER + "/members"
@@ -16,6 +17,8 @@ def bootstrap(t: Session) -> None:
     t.PUT(CLUSTER, {"enabled": True, "server_name": "m1"})
     t.GET(CLUSTER)
     t.GET(MEMBERS)
+    # Until its first heartbeat, LXD reports itself as offline.
+    within(60, "m1 is online", lambda: t.quiet("GET", MEMBERS + "/m1").meta["status"] == "Online")
     t.GET(MEMBERS + "/m1")
     t.GET(MEMBERS + "/nosuch")
     t.POST(MEMBERS + "/nosuch", {"server_name": "m3"})
