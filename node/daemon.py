@@ -62,7 +62,7 @@ from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
 from lxdnode.node.services import Services
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.applied_index import read_watermark
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx

@@ -21,7 +21,7 @@ from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
 from lxdnode.raft.node import RaftNode
 

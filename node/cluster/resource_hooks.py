@@ -17,7 +17,7 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.projects.records import project_names
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import NOUN, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.raft.node import RaftNode

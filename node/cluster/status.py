@@ -9,7 +9,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import daemon_version
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.schema_version import outdated_message
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair

@@ -9,7 +9,7 @@ import msgspec
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
 
 Severity = Literal["low", "moderate", "high"]

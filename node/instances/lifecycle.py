@@ -37,7 +37,7 @@ from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)

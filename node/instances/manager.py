@@ -32,7 +32,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
 
 

@@ -27,7 +27,7 @@ from lxdnode.node.instances.records import STOPPED, Expanded, expand
 from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 _DISK_IDMAP_KEY = "volatile.last_state.idmap"

@@ -12,7 +12,7 @@ from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Container
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)
 

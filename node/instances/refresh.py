@@ -41,7 +41,7 @@ from lxdnode.node.operations.cancellation import interruptible, point_of_no_retu
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, trust_checkpoint, validate_volume
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)

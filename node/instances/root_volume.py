@@ -31,7 +31,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 
 def root_size(instance: Expanded) -> str:

@@ -25,7 +25,7 @@ from lxdnode.node.metrics import instances
 from lxdnode.node.metrics.exposition import Samples
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.version import VERSION
 from lxdnode.raft.histogram import Histogram

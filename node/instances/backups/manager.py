@@ -27,7 +27,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 

@@ -25,7 +25,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files, snapshots_db, volumes_db
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import (
     POOLS,
     VOLUME_SNAPSHOTS,

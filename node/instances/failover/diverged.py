@@ -24,7 +24,7 @@ from lxdnode.node.migration.dial import open_member_websocket
 from lxdnode.node.migration.fs_channel import FilesystemChannel
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)

@@ -22,7 +22,7 @@ from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)

@@ -34,7 +34,7 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.watch import Change, Reset
 from lxdnode.raft.node import RaftNode

@@ -29,7 +29,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import run_until
 

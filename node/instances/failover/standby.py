@@ -15,7 +15,7 @@ from lxdnode.node.instances.failover.replication import ReplicaRequest, all_repl
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import run_until
 

@@ -21,7 +21,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import apply_size
 from lxdnode.node.store.tables import Tx
 

@@ -36,7 +36,7 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
 from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)
 _LOG_LIMIT = 64 << 20

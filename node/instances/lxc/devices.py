@@ -41,7 +41,7 @@ from lxdnode.node.networks.records import find_bridge
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import get_project
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)
 _PROXY_RESTART_DELAY = 0.5

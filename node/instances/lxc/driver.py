@@ -29,7 +29,7 @@ from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPath
 from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.start_settings import cgroup_name
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)
 

@@ -47,7 +47,7 @@ from lxdnode.node.migration.session import (
 )
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 

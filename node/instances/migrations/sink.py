@@ -24,7 +24,7 @@ from lxdnode.node.migration.messages import LIVE
 from lxdnode.node.migration.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, populate_volume
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import View
 

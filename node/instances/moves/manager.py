@@ -43,7 +43,7 @@ from lxdnode.node.operations.cancellation import interruptible, point_of_no_retu
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx

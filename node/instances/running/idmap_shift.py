@@ -28,7 +28,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_copies, volume_snapshots, volumes_db
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import Volume, to_driver_volume
 from lxdnode.node.store.tables import Tx

@@ -21,7 +21,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.profiles.instance_keys import parse_allowance
 from lxdnode.node.projects.records import split_qualified
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)
 Devices = Mapping[str, Mapping[str, str]]

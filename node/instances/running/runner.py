@@ -45,7 +45,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)

@@ -28,7 +28,7 @@ from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)

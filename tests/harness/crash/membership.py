@@ -50,7 +50,8 @@ FILES = (
     "node/state.py",
     "node/cluster/raft_supervisor.py",
     "node/storage/pools.py",
-    "node/storage/instance_volumes.py",
+    "node/storage/image_volumes.py",
+    "node/storage/manager.py",
     "raft/consensus/membership.py",
     "raft/storage/wal.py",
 )

@@ -31,7 +31,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import Network
 from lxdnode.node.server.tls_endpoints import Endpoints
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store import applied_index
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair

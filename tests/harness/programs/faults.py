@@ -30,7 +30,7 @@ from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots import scheduler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
-from lxdnode.node.storage.instance_volumes import Storage
+from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.store.store import Store

@@ -1,15 +1,13 @@
-"""Manage the container root volumes and image volumes in this member's storage pools."""
+"""The storage service of a member: its pools, the root volumes of its containers, and orphaned volumes."""
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from functools import partial
 from pathlib import Path
 
 import structlog
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.images.unpack import unpack
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import POOLS as POOLS_DIRECTORY
 from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
@@ -27,6 +25,7 @@ from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
+from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, container_volumes
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer, TransferSpec
@@ -40,73 +39,10 @@ from lxdnode.node.storage.volume_copies import VolumeCopies
 from lxdnode.node.storage.volume_migrations import VolumeMigrations
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
 from lxdnode.node.storage.volumes import Volumes
-from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
-
-
-class ImageVolumes:
-    """Image volumes: images that are unpacked once per pool and then cloned, if the driver supports it.
-
-    An image volume is deleted with its image. Methods raise DriverError or NodeError.
-    """
-
-    def __init__(self, node: Node, pools: Pools, images: Images, volumes: Volumes) -> None:
-        self._node = node
-        self._pools = pools
-        self._images = images
-        self._volumes = volumes
-
-    async def content(self, fingerprint: str) -> ImageContent:
-        """Return an image's fingerprint together with a function that unpacks the image into a volume.
-
-        The image is first fetched from another member if necessary.
-        """
-        files = await self._images.ensure_local(fingerprint)
-        return ImageContent(fingerprint, partial(unpack, files.image, rootfs=files.rootfs))
-
-    async def ensure(self, pool: str, fingerprint: str) -> Volume:
-        """Return an image's volume in a pool, creating it if necessary. Concurrent callers share one creation."""
-        pool_id, _record = self._node.store.view().get_by_name(POOLS, pool)
-        async with self._node.locks.hold(f"image:{fingerprint}:{pool}", "unpack"):
-            id = self._find(pool_id, fingerprint)
-            if id and not await self._volumes.exists(pool, fingerprint):  # It was deleted manually.
-                await self._volumes.delete(pool, id, self._requestor)
-                id = None
-            if id is None:
-                await self._volumes.unpack(pool, await self.content(fingerprint), self._requestor)
-        return Volume(Kind.IMAGE, fingerprint)
-
-    def _find(self, pool_id: str, fingerprint: str) -> str | None:
-        """Return the ID of this member's volume of an image in a pool, or None."""
-        ids = volumes_db.ids_by_member(self._node.store.view(), pool_id, DEFAULT_PROJECT, fingerprint, "image")
-        return ids.get(self._node.member)
-
-    def reconciler(self) -> Reconciler:
-        """Return a reconciler that deletes this member's volumes of deleted images."""
-        return Reconciler(IMAGES.name, self._fingerprints, self.reconcile)
-
-    def _fingerprints(self) -> Iterable[str]:
-        view = self._node.store.view()
-        volumes = (
-            volume for pool_id, _pool in view.all(POOLS) for _id, volume in volumes_db.all_volumes(view, pool_id)
-        )
-        return {volume.name for volume in volumes if volume.kind == "image"}
-
-    async def reconcile(self, fingerprint: str) -> None:
-        """Delete this member's volumes of an image, if no project has the image any more."""
-        view = self._node.store.view()
-        if image_db.projects_with(view, fingerprint):
-            return
-        for pool_id, pool in view.all(POOLS):
-            if id := self._find(pool_id, fingerprint):
-                async with self._pools.mount_lock(pool.name):
-                    await self._volumes.delete(pool.name, id, self._requestor)
-
-    @property
-    def _requestor(self) -> str:
-        return f"member:{self._node.member}"
 
 
 class Storage(Pools):
