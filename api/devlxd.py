@@ -31,8 +31,8 @@ from lxdnode.node.http import h11_limits
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances import cloud_init
+from lxdnode.node.instances.driver.handle import DEVLXD_EVENT_TYPES, InstanceHandle
 from lxdnode.node.instances.records import READY, Devices, Expanded, expand
-from lxdnode.node.instances.running.handle import DEVLXD_EVENT_TYPES, ContainerHandle
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.members.records import STANDALONE
@@ -76,7 +76,7 @@ class _HttpError(Exception):
         self.status = status
 
 
-async def serve(node: Node, images: Images, reports: StatusWriter, id: str, live: ContainerHandle) -> None:
+async def serve(node: Node, images: Images, reports: StatusWriter, id: str, live: InstanceHandle) -> None:
     """Serve the devlxd socket of the container `id` until cancelled."""
     assert live.devlxd_socket is not None
     listening = trio.socket.from_stdlib_socket(live.devlxd_socket)
@@ -95,7 +95,7 @@ async def serve(node: Node, images: Images, reports: StatusWriter, id: str, live
             await nursery.start(_Connection(node, images, reports, id, live, stream, is_root).run, slots)
 
 
-async def _root_uid(id: str, live: ContainerHandle) -> int | None:
+async def _root_uid(id: str, live: InstanceHandle) -> int | None:
     """Return the host UID of a container's root user, or None if init's ID map is unreadable (e.g. after exit)."""
     try:
         return to_host(await run_blocking(id, idmap_of, live.running.init), 0, 0)[0]
@@ -112,7 +112,7 @@ class _Connection:
         images: Images,
         reports: StatusWriter,
         id: str,
-        live: ContainerHandle,
+        live: InstanceHandle,
         stream: Stream,
         is_root: bool,
     ) -> None:

@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 
 from lxdnode.api.types.backups import Backup, LegacyBackup
-from lxdnode.api.types.instances import Container, Snapshot
+from lxdnode.api.types.instances import Instance, Snapshot
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import (
     CONTAINERS,
     ERROR,
@@ -20,7 +21,6 @@ from lxdnode.node.instances.records import (
 )
 from lxdnode.node.instances.records import Backup as BackupRecord
 from lxdnode.node.instances.records import Snapshot as SnapshotRecord
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles.records import PROFILES
@@ -53,7 +53,7 @@ class LiveState:
         return self.states.get(id) or (view.get(STATUS, id) or Status()).state
 
 
-class ContainerJsonCache:
+class InstanceJsonCache:
     """Cache of container JSON by ID, invalidated by the revisions of the records it was rendered from."""
 
     def __init__(self) -> None:
@@ -94,11 +94,11 @@ def _key(view: View, id: str, live_state: LiveState) -> _Key:
     return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
 
 
-def render_container(view: View, instance: Expanded, live_state: LiveState) -> Container:
+def render_container(view: View, instance: Expanded, live_state: LiveState) -> Instance:
     """Build the API object of a container."""
     container, status = instance.container, instance.status
     state = displayed_state(instance, live_state.state(view, instance.id))
-    return Container(
+    return Instance(
         architecture=container.architecture,
         config=instance.local,
         devices=container.devices,

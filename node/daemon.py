@@ -43,10 +43,10 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs
+from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.failover import monitor as failover_monitor
-from lxdnode.node.instances.failover import policy as failover_policy
 from lxdnode.node.instances.lxc.driver import LxcDriver
-from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.peers import Peers, dial_raft
@@ -205,7 +205,7 @@ class _Daemon:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = ContainerManager(node, storage, networks, images, LxcDriver(node, storage))
+        containers = InstanceManager(node, storage, networks, images, LxcDriver(node, storage))
         resources = ResourceManagers(containers, images, storage, networks)
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
         return Services(

@@ -12,7 +12,7 @@ from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
-from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
@@ -42,7 +42,7 @@ class Services:
     image_replicator: ImageReplicator
     storage: Storage
     networks: Networks
-    containers: ContainerManager
+    containers: InstanceManager
     cluster: Membership
     departure: ClusterLeave
     recovery: Recovery

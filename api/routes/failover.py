@@ -11,8 +11,8 @@ from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import FailoverPost
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.availability.records import Handover, VolumeRef
 from lxdnode.node.instances.failover import handover, status
-from lxdnode.node.instances.failover.records import Handover, VolumeRef
 from lxdnode.node.instances.failover.replication import ReplicaRequest
 from lxdnode.node.instances.failover.status import FailoverStatus
 

@@ -32,8 +32,8 @@ from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.remotes import url as remote_url
 from lxdnode.node.images.remotes.base import is_fingerprint
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.publish import PublishSource, publish
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE

@@ -19,8 +19,8 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
 from lxdnode.node.images.db import check_compressor
+from lxdnode.node.instances import backup_db
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.records import Backup as Record
 from lxdnode.node.projects.records import with_project
 

@@ -28,6 +28,7 @@ from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
 from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, file_system_type
 from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.files import (
     check_write_persists,
     has_memory_limit,
@@ -37,7 +38,6 @@ from lxdnode.node.instances.files import (
     write_to_memory,
 )
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.timeutil import to_datetime
 
 blueprint = ApiBlueprint("instance_files", __name__)
@@ -252,7 +252,7 @@ async def _write(request: ApiRequest, container: Expanded, path: str, attributes
     first = await anext(pieces)
     runner = request.services.containers.runner
 
-    def begin(root: Root) -> tuple[int, ContainerHandle | None]:
+    def begin(root: Root) -> tuple[int, InstanceHandle | None]:
         """Open the file. Return its descriptor, and the container if the data must be charged to its memory."""
         live = runner.live(container.id)
         descriptor = root.create(path, _effective(request, root, attributes, _FILE_MODE), append)

@@ -134,7 +134,7 @@ async def _push(request: ApiRequest, description: str, resources: Resources, wor
     return answer(started)
 
 
-async def receive_container(request: ApiRequest, source: Source, wanted: instance_db.ContainerSpec) -> Response:
+async def receive_container(request: ApiRequest, source: Source, wanted: instance_db.InstanceSpec) -> Response:
     """Start the operation that creates a container from a migration, and return its 202 response.
 
     In push mode, the container's record is created before the response is sent.

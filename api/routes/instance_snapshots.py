@@ -19,9 +19,9 @@ from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import Snapshot as Record
 from lxdnode.node.instances.records import expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
 from lxdnode.node.storage.snapshots_db import check_name

@@ -19,10 +19,10 @@ from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import states
-from lxdnode.node.instances.failover import policy as failover_policy
+from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.failover import status as failover_status
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Container, Status
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Instance, Status
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
@@ -134,7 +134,7 @@ def _action(body: StatePut) -> _Action:
     return _ACTIONS[body.action]
 
 
-def _select(request: ApiRequest, view: View, action: _Action) -> dict[str, Container]:
+def _select(request: ApiRequest, view: View, action: _Action) -> dict[str, Instance]:
     """Return the containers that a bulk request changes, by ID. A request from a member selects only local ones."""
     selected = {}
     for id, container in view.in_project(CONTAINERS, request.project):

@@ -10,7 +10,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
-from lxdnode.api.instance_json import ContainerJsonCache, LiveState, render_backup, render_container, render_snapshot
+from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_backup, render_container, render_snapshot
 from lxdnode.api.permissions import Permission, check_target_allowed, limit_decompression, limit_upload
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
@@ -18,10 +18,10 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_container, receive_refresh, send_container
 from lxdnode.api.types.instances import (
     ChangedProfile,
-    Container,
-    ContainerPost,
-    ContainerPut,
-    ContainersPost,
+    Instance,
+    InstancePost,
+    InstancePut,
+    InstancesPost,
     RebuildPost,
     Source,
 )
@@ -30,14 +30,21 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.images.records import Remote
-from lxdnode.node.instances import creation, name_reservations, placement, source, states, validation
+from lxdnode.node.instances import (
+    backup_db,
+    creation,
+    name_reservations,
+    placement,
+    snapshot_db,
+    source,
+    states,
+    validation,
+)
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.backups import db as backup_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.evacuation.manager import Job
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
@@ -48,10 +55,10 @@ from lxdnode.node.trio_util import Sliced
 blueprint = ApiBlueprint("instances", __name__)
 
 BACKUP = "application/octet-stream"
-_rendered = ContainerJsonCache()
+_rendered = InstanceJsonCache()
 
 
-@blueprint.api_route("GET", "/1.0/instances", permission=Permission.PROJECT_LIST, response=list[Container])
+@blueprint.api_route("GET", "/1.0/instances", permission=Permission.PROJECT_LIST, response=list[Instance])
 async def list_containers(request: ApiRequest) -> Response:
     """List the containers sorted by name, as URLs or, with `recursion`, as objects.
 
@@ -123,7 +130,7 @@ def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> Wi
     return WithList(text, "snapshots", (render_snapshot(view, id, one, legacy=request.is_legacy) for _, one in records))
 
 
-@blueprint.api_route("POST", "/1.0/instances", permission=Permission.PROJECT, target=True, body=ContainersPost)
+@blueprint.api_route("POST", "/1.0/instances", permission=Permission.PROJECT, target=True, body=InstancesPost)
 async def create_container(request: ApiRequest) -> Response:
     """Create a container on the member `target`, or on the best member of the cluster or of the group `@GROUP`.
 
@@ -133,7 +140,7 @@ async def create_container(request: ApiRequest) -> Response:
     await check_target_allowed(request)
     if request.headers.get("content-type", "") == BACKUP:
         return await _import(request)
-    body = await request.json(ContainersPost)
+    body = await request.json(InstancesPost)
     _authorize_source(request, body.source)
     if body.type == "virtual-machine":
         raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
@@ -175,7 +182,7 @@ async def create_container(request: ApiRequest) -> Response:
     return start_operation(request, "Creating instance", wanted.name, create, *sources, deferred_cancel=True)
 
 
-async def _refresh(request: ApiRequest, id: str, body: ContainersPost, origin: source.ContainerSource) -> Response:
+async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: source.InstanceSource) -> Response:
     """Start the operation that refreshes an existing container on this member."""
     refreshes, requestor = request.services.containers.refreshes, request.caller.author
     request.node.watermark.check()
@@ -277,7 +284,7 @@ async def _import(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>", permission=Permission.PROJECT, response=Container)
+@blueprint.api_route("GET", "/1.0/instances/<name>", permission=Permission.PROJECT, response=Instance)
 async def show_container(request: ApiRequest) -> Response:
     """Get a container and its ETag. With `recursion`, it includes `state`, `snapshots` and `backups`.
 
@@ -297,12 +304,12 @@ async def show_container(request: ApiRequest) -> Response:
     return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), _etag(instance))
 
 
-@blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.PROJECT, body=ContainerPut)
+@blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.PROJECT, body=InstancePut)
 async def replace_container(request: ApiRequest) -> Response:
     """Replace a container's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
     container = await find_local_container(request)
     request.check_etag(_etag(container))
-    body = await request.json(ContainerPut)
+    body = await request.json(InstancePut)
     if body.restore:
         restore, requestor = request.services.containers.snapshots.restore, request.caller.author
         return start_operation(
@@ -327,13 +334,13 @@ async def replace_container(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH", "/1.0/instances/<name>", permission=Permission.PROJECT, extension="patch", body=ContainerPut
+    "PATCH", "/1.0/instances/<name>", permission=Permission.PROJECT, extension="patch", body=InstancePut
 )
 async def patch_container(request: ApiRequest) -> Response:
     """Update a container, merging config by key and devices by name. Omitted fields are unchanged."""
     container = await find_local_container(request)
     request.check_etag(_etag(container))
-    body = await request.json(ContainerPut)
+    body = await request.json(InstancePut)
     if body.restore:
         raise Invalid(with_remedy("Can't call PATCH in restore mode", "Use PUT to restore a snapshot"))
     await request.node.operations.run_synchronous(
@@ -342,7 +349,7 @@ async def patch_container(request: ApiRequest) -> Response:
     return empty()
 
 
-def _merged(old: Expanded, body: ContainerPut) -> dict[str, Any]:
+def _merged(old: Expanded, body: InstancePut) -> dict[str, Any]:
     return {
         "config": old.local | (body.config or {}),
         "devices": old.container.devices | (body.devices or {}),
@@ -352,7 +359,7 @@ def _merged(old: Expanded, body: ContainerPut) -> dict[str, Any]:
     } | _kept_architecture(old, body)
 
 
-def _kept_architecture(old: Expanded, body: ContainerPut) -> dict[str, str]:
+def _kept_architecture(old: Expanded, body: InstancePut) -> dict[str, str]:
     """Return the architecture field for an update: the requested one if valid, otherwise the current one."""
     try:
         return {"architecture": canonical(body.architecture)}
@@ -366,11 +373,11 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
     )
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.PROJECT, target=True, body=ContainerPost)
+@blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.PROJECT, target=True, body=InstancePost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
     await check_target_allowed(request)
-    body = await request.json(ContainerPost)
+    body = await request.json(InstancePost)
     request.require_project(body.project)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
     if (
@@ -406,7 +413,7 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
     )
 
 
-def _move_locally(request: ApiRequest, container: Expanded, body: ContainerPost) -> Response:
+def _move_locally(request: ApiRequest, container: Expanded, body: InstancePost) -> Response:
     """Move a stopped container to another storage pool or project on the same member, optionally renaming it."""
     if request.query.get("target"):
         other = "pool" if body.pool else "project"

@@ -15,8 +15,8 @@ from lxdnode.api.routes.instance_migration import send_volume
 from lxdnode.api.routes.storage_volumes import find, locate, url
 from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPost, VolumeSnapshotPut, VolumeSnapshotsPost
 from lxdnode.node.errors import Invalid, not_found
+from lxdnode.node.instances import snapshot_db as container_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
-from lxdnode.node.instances.snapshots import db as container_db
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import VOLUMES_FEATURE
 from lxdnode.node.storage import snapshots_db

@@ -41,7 +41,7 @@ class RebuildPost(msgspec.Struct):
     source: Source = msgspec.field(default_factory=Source)
 
 
-class ContainersPost(msgspec.Struct):
+class InstancesPost(msgspec.Struct):
     """Request to create a container.
 
     Omitting `profiles` selects the default profile. `type` is the instance type, and `start` starts the container once
@@ -62,7 +62,7 @@ class ContainersPost(msgspec.Struct):
     source: Source = msgspec.field(default_factory=Source)
 
 
-class ContainerPut(msgspec.Struct):
+class InstancePut(msgspec.Struct):
     """Request to update a container. PATCH merges config by key and devices by name, and keeps omitted fields."""
 
     architecture: str = ""
@@ -83,7 +83,7 @@ class Target(msgspec.Struct):
     secrets: dict[str, str] = {}
 
 
-class ContainerPost(msgspec.Struct):
+class InstancePost(msgspec.Struct):
     """Request to rename, move or migrate a container.
 
     `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
@@ -146,7 +146,7 @@ class ChangedProfile(msgspec.Struct):
     profile: str
 
 
-class Container(msgspec.Struct):
+class Instance(msgspec.Struct):
     """A container. `location` is the name of the cluster member that it is on."""
 
     architecture: str

@@ -22,11 +22,11 @@ from lxdnode.drivers.storage.keys import IDMAP_KEYS, LAST_MAP
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.node.cluster.raft_supervisor import STALE_MARKER, kept_databases
 from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, BackupVolume
 from lxdnode.node.instances.backups.import_policy import privileged_settings, privileged_settings_of_container
 from lxdnode.node.instances.records import CONTAINERS, expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume

@@ -22,11 +22,11 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations as container_name_reservations
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.backups.format import BackupInstance
 from lxdnode.node.instances.failover.db import DIVERGED
 from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, find_qualified, overlay
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.members.db import name_of

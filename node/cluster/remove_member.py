@@ -13,8 +13,8 @@ from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as container_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks.records import NETWORKS

@@ -8,10 +8,10 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db as container_db
-from lxdnode.node.instances.manager import ContainerManager
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
@@ -37,7 +37,7 @@ class MembershipHooks(Protocol):
 class ResourceManagers:
     """The managers of all resource types, in the order in which a member removal calls them."""
 
-    containers: ContainerManager
+    containers: InstanceManager
     images: Images
     storage: Storage
     networks: Networks

@@ -20,8 +20,8 @@ from lxdnode.node.cluster_resources.db import required_for_join
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as container_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.settings.records import SETTINGS, member_group
 from lxdnode.node.state import Node

@@ -10,9 +10,9 @@ import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
+from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
-from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from lxdnode.node.instances.records import STATUS, Container, Expanded, Status, expand, overlay
+from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, expand, overlay
 from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View
@@ -65,7 +65,7 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
     if current is None or _relevant_settings(current) == _relevant_settings(previous):
         return []
 
-    def is_affected(id: str, container: Container) -> bool:
+    def is_affected(id: str, container: Instance) -> bool:
         profiles = (
             previous if profile == profile_id else view.get(PROFILES, profile) for profile in container.profiles
         )
@@ -84,7 +84,7 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
     return affected
 
 
-def _relevant_settings(record: Container | Profile) -> tuple[object, ...]:
+def _relevant_settings(record: Instance | Profile) -> tuple[object, ...]:
     """Return the settings of a container or profile on which `differs` depends."""
     devices = ((name, device.get("type"), device.get("name")) for name, device in record.devices.items())
     return (*map(record.config.get, _KEYS), *devices)

@@ -18,14 +18,13 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import Remote
-from lxdnode.node.instances import db, instance_types, placement, validation, volatile
+from lxdnode.node.instances import db, instance_types, placement, snapshot_db, validation, volatile
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import KIND, Expanded, expand, overlay
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.source import (
-    ContainerSource,
     CopySource,
     ImageSource,
+    InstanceSource,
     RemoteCopySource,
     RemoteImageSource,
     SnapshotSource,
@@ -156,7 +155,7 @@ def _workload(view: View, node: Node, project: str, request: CreateRequest) -> p
     if request.source.type == "copy":
         origin = _find_origin(view, node, project, request.source)
     else:
-        origin = ContainerSource()
+        origin = InstanceSource()
         with suppress(NodeError):  # `resolve_request` reports it.
             origin = _find_origin(view, node, project, request.source)
     names = origin.profiles if request.profiles is None else request.profiles
@@ -175,7 +174,7 @@ def _workload(view: View, node: Node, project: str, request: CreateRequest) -> p
 
 def resolve_request(
     view: View, node: Node, project: str, request: CreateRequest
-) -> tuple[db.ContainerSpec, ContainerSource]:
+) -> tuple[db.InstanceSpec, InstanceSource]:
     """Resolve a creation request into the new container's specification and its source.
 
     Raises:
@@ -192,7 +191,7 @@ def resolve_request(
             raise Invalid(str(error)) from None
     origin = _find_origin(view, node, project, request.source)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
-    wanted = db.ContainerSpec(
+    wanted = db.InstanceSpec(
         name=request.name or generate_name(lambda name: view.find(KIND, name, project) is not None),
         architecture=origin.architecture or _architecture(request.architecture),
         description=request.description,
@@ -215,8 +214,8 @@ async def create(
     node: Node,
     containers: Lifecycle,
     downloads: Downloads,
-    wanted: db.ContainerSpec,
-    origin: ContainerSource,
+    wanted: db.InstanceSpec,
+    origin: InstanceSource,
     operation: Operation,
     requestor: str,
 ) -> str:
@@ -247,11 +246,11 @@ async def download(
     return _local_image_source(node.store.view(), project, owner, fingerprint)
 
 
-def rebuild_source(view: View, project: str, request: CreateRequestSource) -> ContainerSource:
+def rebuild_source(view: View, project: str, request: CreateRequestSource) -> InstanceSource:
     """Resolve the `source` field of a rebuild request, or raise Invalid or NotFound."""
     if request.type not in ("image", "none"):
         raise Invalid(f'Cannot rebuild from a source of type "{request.type}": use "image" or "none"')
-    return _image_source(view, project, request) if request.type == "image" else ContainerSource()
+    return _image_source(view, project, request) if request.type == "image" else InstanceSource()
 
 
 def _check_stateful_copy(request: CreateRequest) -> None:
@@ -270,7 +269,7 @@ def _architecture(name: str) -> str:
         raise Invalid(str(error)) from None
 
 
-def _find_origin(view: View, node: Node, project: str, request: CreateRequestSource) -> ContainerSource:
+def _find_origin(view: View, node: Node, project: str, request: CreateRequestSource) -> InstanceSource:
     """Resolve the `source` field of a creation request.
 
     Raises:
@@ -279,7 +278,7 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
         NotImplementedHere: The migration mode is not supported.
     """
     if request.type == "none":
-        return ContainerSource()
+        return InstanceSource()
     if request.type == "image":
         return _image_source(view, project, request)
     if request.type == "copy":
@@ -288,11 +287,11 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
         if request.mode not in ("pull", "push"):
             raise NotImplementedHere(f'Mode "{request.mode}" not implemented')
         base = {"volatile.base_image": request.base_image} if request.base_image else {}
-        return ContainerSource(config=base, trigger="")
+        return InstanceSource(config=base, trigger="")
     raise Invalid(f"Unknown source type {request.type}")
 
 
-def _image_source(view: View, project: str, request: CreateRequestSource) -> ContainerSource:
+def _image_source(view: View, project: str, request: CreateRequestSource) -> InstanceSource:
     """Resolve the image source of a container in `project` to a local or remote image."""
     if not request.server:
         owner = effective_project(view, request.project or project, IMAGES_FEATURE)
@@ -359,7 +358,7 @@ def _container_name(request: CreateRequestSource) -> str:
     return request.source.partition("/")[0]
 
 
-def _copy_source(view: View, node: Node, project: str, request: CreateRequestSource) -> ContainerSource:
+def _copy_source(view: View, node: Node, project: str, request: CreateRequestSource) -> InstanceSource:
     id = db.find(view, project, _container_name(request))
     owner = expand(view, id)
     _, is_snapshot, snapshot = request.source.partition("/")

@@ -20,10 +20,18 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
-from lxdnode.node.instances import cloud_init, ip_allocations, name_reservations, unsupported_keys, validation, volatile
-from lxdnode.node.instances.backups import db as backup_db
-from lxdnode.node.instances.failover import policy as failover_policy
-from lxdnode.node.instances.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
+from lxdnode.node.instances import (
+    backup_db,
+    cloud_init,
+    ip_allocations,
+    name_reservations,
+    snapshot_db,
+    unsupported_keys,
+    validation,
+    volatile,
+)
+from lxdnode.node.instances.availability import policy as failover_policy
+from lxdnode.node.instances.availability.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
 from lxdnode.node.instances.records import (
     CONTAINERS,
     FROZEN,
@@ -33,15 +41,14 @@ from lxdnode.node.instances.records import (
     SNAPSHOTS,
     STATUS,
     STOPPED,
-    Container,
     Expanded,
+    Instance,
     Snapshot,
     Status,
     check_created,
     expand,
     overlay,
 )
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS
@@ -77,7 +84,7 @@ class Host:
 
 
 @dataclass(frozen=True)
-class ContainerSpec:
+class InstanceSpec:
     """Specification of a container to create.
 
     Attributes:
@@ -131,7 +138,7 @@ def owner(view: View, project: str, name: str) -> int:
     return _get(view, find(view, project, name)).member
 
 
-def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) -> Container:
+def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -> Instance:
     """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
     project = get_project(tx, wanted.project).name  # Conflicts with a concurrent deletion of the project.
     validation.check_name_in_project(tx, project, wanted.name)
@@ -161,7 +168,7 @@ def reserve(tx: Tx, id: str, wanted: ContainerSpec, host: Host, operation: str) 
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
     volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
     pool = validation.root_disk_pool(devices)
-    container = Container(
+    container = Instance(
         name=wanted.name,
         project=project,
         member=host.member,
@@ -277,7 +284,7 @@ def update(
         tx.put(STATUS, id, msgspec.structs.replace(old.status, volatile=volatile_keys))
 
 
-def put(tx: Tx, id: str, old: Container, new: Container) -> None:
+def put(tx: Tx, id: str, old: Instance, new: Instance) -> None:
     """Store a container record and update its references to profiles, pools and networks."""
     tx.put(CONTAINERS, id, new)
     _update_references(tx, id, _references(tx, old), _references(tx, new))
@@ -338,11 +345,11 @@ def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
     volatile.restore_claims(tx, old.id, host.member, host.range, old.config, volatile_keys, now.status.volatile)
     fields = _revert_changed_keys(*(msgspec.structs.asdict(instance.container) for instance in (old, new, now)))
     fields["devices"] = _revert_changed_keys(*(instance.container.devices for instance in (old, new, now)))
-    put(tx, old.id, now.container, _without_deleted_profiles(tx, Container(**fields)))
+    put(tx, old.id, now.container, _without_deleted_profiles(tx, Instance(**fields)))
     tx.put(STATUS, old.id, msgspec.structs.replace(now.status, volatile=volatile_keys))
 
 
-def _without_deleted_profiles(view: View, container: Container) -> Container:
+def _without_deleted_profiles(view: View, container: Instance) -> Instance:
     """Return a container record without its deleted profiles, making sure that it keeps a root disk."""
     left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
     expanded = overlay(list(left.values()), {}, container.devices)[1]
@@ -424,7 +431,7 @@ def rename(tx: Tx, id: str, new: str, project: str = "") -> None:
     cloud_init.renew(tx, [id])
 
 
-def _change_project(tx: Tx, old: Expanded, moved: Container) -> None:
+def _change_project(tx: Tx, old: Expanded, moved: Instance) -> None:
     """Store a container in its new project, where it and its snapshots use the profiles with the same names.
 
     The root disk stays in its pool. The next start allocates what the new profiles need, such as MAC addresses.
@@ -540,14 +547,14 @@ def is_running(view: View, id: str) -> bool:
     return status is not None and status.state in (RUNNING, FROZEN)
 
 
-def _get(view: View, id: str) -> Container:
+def _get(view: View, id: str) -> Instance:
     container = view.get(CONTAINERS, id)
     if container is None:
         raise NotFound
     return container
 
 
-def _references(view: View, container: Container) -> set[str]:
+def _references(view: View, container: Instance) -> set[str]:
     """Return references to a container's profiles, its root disk's pool and the networks of its local NICs."""
     targets = {PROFILES.reference(id) for id in container.profiles}
     if container.pool:

@@ -23,9 +23,9 @@ from lxdnode.drivers.sftp import server as sftp
 from lxdnode.drivers.storage.tar_transfer import feed
 from lxdnode.node.errors import NodeError, Unavailable, instance_busy
 from lxdnode.node.instances import intents
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
@@ -55,12 +55,12 @@ def _disk_map(instance: Expanded) -> IdMap:
     return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
 
 
-def has_memory_limit(live: ContainerHandle | None) -> bool:
+def has_memory_limit(live: InstanceHandle | None) -> bool:
     """Return whether a container is running with `limits.memory`."""
     return live is not None and bool(live.applied.get("limits.memory"))
 
 
-async def _charge_memory(id: str, live: ContainerHandle, pid: int) -> None:
+async def _charge_memory(id: str, live: InstanceHandle, pid: int) -> None:
     """Charge a child process's memory to a container. Files in a tmpfs are charged to whoever writes them."""
     if live.is_frozen and live.running.groups.freezes_charged:
         raise DriverError("the transfer must run within limits.memory, but the container is frozen. Resume it first")
@@ -68,7 +68,7 @@ async def _charge_memory(id: str, live: ContainerHandle, pid: int) -> None:
         await run_blocking(id, live.running.groups.charge_memory, process)
 
 
-async def write_to_memory(id: str, live: ContainerHandle, descriptor: int, chunks: AsyncIterator[bytes]) -> None:
+async def write_to_memory(id: str, live: InstanceHandle, descriptor: int, chunks: AsyncIterator[bytes]) -> None:
     """Write to an open file in a running container's tmpfs or ramfs, within the container's memory limit.
 
     Raises:
@@ -89,9 +89,7 @@ async def write_to_memory(id: str, live: ContainerHandle, descriptor: int, chunk
 
 
 @asynccontextmanager
-async def release_at_stop(
-    runner: Runner, id: str, live: ContainerHandle | None, descriptor: int
-) -> AsyncIterator[None]:
+async def release_at_stop(runner: Runner, id: str, live: InstanceHandle | None, descriptor: int) -> AsyncIterator[None]:
     """Replace an open tmpfs file with an empty one if its container has a memory limit and stops during the block.
 
     A stalled download would keep the whole tmpfs in memory, while the next start gets the full limit again.

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances.records import CONTAINERS, Container, expand
+from lxdnode.node.instances.records import CONTAINERS, Instance, expand
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
@@ -154,7 +154,7 @@ def check_no_pending_shift(local_state: LocalState, id: str) -> None:
         )
 
 
-def current(node: Node, id: str) -> Container:
+def current(node: Node, id: str) -> Instance:
     """Return a container's database record, checking that the container is still on this member.
 
     Call this after acquiring the container's lock, because the previous holder may have changed the record.
@@ -169,7 +169,7 @@ def current(node: Node, id: str) -> Container:
     return container
 
 
-def readable(node: Node, id: str) -> Container:
+def readable(node: Node, id: str) -> Instance:
     """Return a container's database record after checking that its files can be copied.
 
     The caller must hold the container's lock.

@@ -18,20 +18,20 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys
-from lxdnode.node.instances.driver import InstanceDriver
-from lxdnode.node.instances.failover.lease import NoLease
-from lxdnode.node.instances.failover.policy import pools_of
+from lxdnode.node.instances.availability.lease import NoLease
+from lxdnode.node.instances.availability.policy import pools_of
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.interface import InstanceDriver
 from lxdnode.node.instances.held_allocations import HeldAllocations
+from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent
-from lxdnode.node.instances.moves.inflight import Transfers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.renames import Renames
 from lxdnode.node.instances.root_volume import RootVolumes, root_size
 from lxdnode.node.instances.running import preflight
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.snapshots.db import add_all, batched_deletions, batches_to_add
-from lxdnode.node.instances.source import ContainerSource, ImageSource, MigrationSource
+from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
+from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
@@ -74,7 +74,7 @@ class Lifecycle:
         self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
         self._exited: dict[
-            str, ContainerHandle
+            str, InstanceHandle
         ] = {}  # Containers that exited by themselves, until they restart or stay stopped.
 
     @property
@@ -85,7 +85,7 @@ class Lifecycle:
     # Create, update, rename and delete
 
     async def create(
-        self, id: str, wanted: db.ContainerSpec, origin: ContainerSource, operation: str, requestor: str
+        self, id: str, wanted: db.InstanceSpec, origin: InstanceSource, operation: str, requestor: str
     ) -> None:
         """Create a container from its source, rolling everything back on failure.
 
@@ -334,7 +334,7 @@ class Lifecycle:
                 await self.runner.reports.report(id, STOPPED, power="RUNNING", stateful=stateful)
                 raise
 
-    async def stop_temporarily(self, id: str, live: ContainerHandle, timeout: int) -> None:
+    async def stop_temporarily(self, id: str, live: InstanceHandle, timeout: int) -> None:
         """Shut down a container that is to be started again, and kill it if that takes more than `timeout` seconds.
 
         The caller must hold the container's lock. The power state stays RUNNING, and an ephemeral container is kept.
@@ -346,7 +346,7 @@ class Lifecycle:
             live.busy = live.ended.is_set()
         await self.runner.reports.report(id, STOPPED, event, power="RUNNING")
 
-    async def shut_down_or_kill(self, id: str, live: ContainerHandle, timeout: int) -> str:
+    async def shut_down_or_kill(self, id: str, live: InstanceHandle, timeout: int) -> str:
         """Shut down a container, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
         try:
             await self.shut_down(id, live, timeout)
@@ -373,13 +373,13 @@ class Lifecycle:
                 raise NodeError("The container is already running")
             await self._thaw(id, live)
 
-    async def _thaw(self, id: str, live: ContainerHandle) -> None:
+    async def _thaw(self, id: str, live: InstanceHandle) -> None:
         if live.is_frozen:
             await live.running.freeze(False)
             await self.runner.reports.report(id, RUNNING, "instance-resumed")
 
     async def _stop_running(
-        self, id: str, live: ContainerHandle, timeout: int, force: bool, *, restarting: bool = False
+        self, id: str, live: InstanceHandle, timeout: int, force: bool, *, restarting: bool = False
     ) -> None:
         """Stop a running container and record its new state.
 
@@ -403,7 +403,7 @@ class Lifecycle:
         else:
             await self.runner.reports.report(id, STOPPED, "instance-stopped" if force else "instance-shutdown")
 
-    async def _kill_during_operation(self, id: str, live: ContainerHandle) -> None:
+    async def _kill_during_operation(self, id: str, live: InstanceHandle) -> None:
         """Kill a container while a long operation holds its lock.
 
         A running container can stall a copy indefinitely. The snapshot, copy or backup in progress gets the files as
@@ -426,7 +426,7 @@ class Lifecycle:
             logger.error("failed to delete ephemeral container", container=self.runner.reports.name(id), exc_info=error)
         done.set()
 
-    async def _stop_stateful(self, id: str, live: ContainerHandle) -> None:
+    async def _stop_stateful(self, id: str, live: InstanceHandle) -> None:
         """Checkpoint and stop a container. It keeps running if the checkpoint fails."""
         await self._thaw(id, live)
         live.busy = True
@@ -439,7 +439,7 @@ class Lifecycle:
         await self.runner.reports.report(id, STOPPED, "instance-stopped", stateful=True)
         await self.runner.checkpoints.clear_intent(id)
 
-    async def shut_down(self, id: str, live: ContainerHandle, timeout: int) -> None:
+    async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:
         """Ask a container to shut down cleanly, and wait until it has stopped.
 
         Raises:
@@ -457,7 +457,7 @@ class Lifecycle:
             )
         )
 
-    async def _on_exit(self, id: str, live: ContainerHandle) -> None:
+    async def _on_exit(self, id: str, live: InstanceHandle) -> None:
         """Handle a container exit that the daemon did not request: a reboot or shutdown from inside."""
         self._exited[id] = live
         async with self._node.locks.hold(id, "start" if live.target == "reboot" else "stop"):
@@ -466,7 +466,7 @@ class Lifecycle:
             if self._exited[id] is live:  # Otherwise it has already exited again.
                 del self._exited[id]
 
-    async def _handle_exit(self, id: str, live: ContainerHandle) -> None:
+    async def _handle_exit(self, id: str, live: InstanceHandle) -> None:
         name, status = live.running.name, self._node.store.view().get(STATUS, id)
         if id in self.runner.lease.fence.fenced():
             logger.warning("container was fenced: this member's lease has expired, or it fails over", container=name)
@@ -539,7 +539,7 @@ class Lifecycle:
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)
 
-    def _require_running(self, id: str, message: str) -> ContainerHandle:
+    def _require_running(self, id: str, message: str) -> InstanceHandle:
         live = self.runner.live(id)
         if live is None:
             raise NodeError(message)

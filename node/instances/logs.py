@@ -16,8 +16,8 @@ import trio
 from lxdnode.drivers.linux import large_files
 from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.instances.running.handle import ContainerPaths
 from lxdnode.node.projects import record_budget
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
@@ -53,7 +53,7 @@ def usage(directory: Path, view: View, project: str) -> int:
     """Return the bytes that the logs of a project's containers count in a state directory. This call blocks."""
     total = 0
     for name in view.raw_records(NAMES.name, names_group(CONTAINERS.kind, project)):
-        for file in ContainerPaths(directory, qualify(project, name)).logs.glob("*"):
+        for file in InstancePaths(directory, qualify(project, name)).logs.glob("*"):
             with suppress(FileNotFoundError):
                 total += LOGS.overhead + file.lstat().st_size
     return total

@@ -10,7 +10,7 @@ from lxdnode.node.instances import db, logs
 from lxdnode.node.instances.autostart import Autostart
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
-from lxdnode.node.instances.driver import InstanceDriver
+from lxdnode.node.instances.driver.interface import InstanceDriver
 from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.failover import db as failover_db
@@ -22,10 +22,10 @@ from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.placement import Launches
 from lxdnode.node.instances.profile_changes import ProfileChanges
 from lxdnode.node.instances.quota_repair import repair_quotas
-from lxdnode.node.instances.reconcile import ContainerReconciler
+from lxdnode.node.instances.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.refresh import Refreshes
-from lxdnode.node.instances.running.runner import ContainerCallback
+from lxdnode.node.instances.running.runner import InstanceCallback
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
 from lxdnode.node.local_state import log_recovery_errors
@@ -36,7 +36,7 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
 
 
-class ContainerManager:
+class InstanceManager:
     """Manager for the containers on this member.
 
     It constructs the services, such as `lifecycle`, `snapshots` and `moves`, and runs their crash recovery in order.
@@ -51,7 +51,7 @@ class ContainerManager:
         self._storage = storage
         self.launches = Launches(node)
         self.boot = Autostart(node, self.lifecycle)
-        self._changes = ContainerReconciler(node, storage, self.lifecycle)
+        self._changes = InstanceReconciler(node, storage, self.lifecycle)
         self.profile_changes = ProfileChanges(
             node, self.runner, self.lifecycle.root_volumes, self.lifecycle.held_allocations
         )
@@ -69,7 +69,7 @@ class ContainerManager:
     async def run(
         self,
         recorded: trio.Event,
-        serve_guest: ContainerCallback,
+        serve_guest: InstanceCallback,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Supervise containers until cancelled. Reports readiness once the API may create and update containers.

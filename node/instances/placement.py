@@ -18,11 +18,11 @@ from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
     SNAPSHOTS,
-    ChangedContainers,
+    ChangedInstances,
     Config,
-    Container,
     Devices,
     Expanded,
+    Instance,
 )
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
@@ -121,7 +121,7 @@ class _Usage:
     def __init__(self) -> None:
         self.counts = Counter[int]()
         self.limits = Counter[tuple[int, str]]()
-        self._changed = ChangedContainers(profile_settings=lambda profile: profile.config.get("limits.memory"))
+        self._changed = ChangedInstances(profile_settings=lambda profile: profile.config.get("limits.memory"))
         self._counted: dict[str, tuple[int, str, int]] = {}
         """(member ID, `limits.memory`, number of snapshots) by container ID."""
 
@@ -330,7 +330,7 @@ def _attached_volumes(view: View, workload: Workload) -> Iterator[tuple[Mapping[
             yield device, holders
 
 
-def _limit_of(view: View, container: Container) -> str:
+def _limit_of(view: View, container: Instance) -> str:
     """Return a container's expanded `limits.memory`, without the cost of expanding everything else."""
     profiles = (view.get(PROFILES, id) for id in reversed(container.profiles))
     configs = (container.config, *(profile.config for profile in profiles if profile))

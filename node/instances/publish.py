@@ -21,10 +21,9 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images, UploadOptions
-from lxdnode.node.instances import db
+from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import STOPPED, Expanded, expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage

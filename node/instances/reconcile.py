@@ -9,7 +9,7 @@ import structlog
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, Container
+from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -17,7 +17,7 @@ from lxdnode.node.storage.manager import Storage
 logger = structlog.get_logger(__name__)
 
 
-class ContainerReconciler:
+class InstanceReconciler:
     """Applies container record changes on this member, including those it missed while offline."""
 
     def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
@@ -95,5 +95,5 @@ class ContainerReconciler:
     async def _stop_and_release(self, pool: str, name: str) -> None:
         logger.warning("stopping container that another member has taken over", container=name)
         await self._containers.runner.kill_by_name(name)
-        left = Container(name=name, member=self._node.member, pool=pool)
+        left = Instance(name=name, member=self._node.member, pool=pool)
         await self._containers.root_volumes.release(left, self._storage.shared.snapshots(pool, name))

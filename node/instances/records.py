@@ -34,7 +34,7 @@ READY, READY_KEY = "Ready", "volatile.last_state.ready"
 STATUS_CODES = {STOPPED: 102, RUNNING: 103, FROZEN: 110, ERROR: 112, READY: 113}
 
 
-class Container(Record, frozen=True):
+class Instance(Record, frozen=True):
     """Database record of a container's configuration, keyed by container ID.
 
     Attributes:
@@ -95,7 +95,7 @@ class ScheduleCursor(Record, frozen=True):
 class Status(Record, frozen=True):
     """Database record of a container's runtime status, keyed by container ID.
 
-    It is separate from `Container` so that state changes never conflict with configuration edits.
+    It is separate from `Instance` so that state changes never conflict with configuration edits.
 
     Attributes:
         volatile: The `volatile.*` keys.
@@ -163,7 +163,7 @@ class Backup(Record, frozen=True):
     optimized_storage: bool = False
 
 
-CONTAINERS = Table("containers", Container, KIND)
+CONTAINERS = Table("containers", Instance, KIND)
 STATUS = Table("status", Status)
 SNAPSHOTS = Table("snapshots", Snapshot)
 BACKUPS = Table("backups", Backup)
@@ -185,7 +185,7 @@ class Expanded:
     """
 
     id: str
-    container: Container
+    container: Instance
     status: Status
     local: Config
     profiles: list[str]
@@ -225,7 +225,7 @@ class Expanded:
         return decode(self.status.volatile.get("volatile.idmap.next", ""))
 
 
-def check_created(container: Container) -> None:
+def check_created(container: Instance) -> None:
     """Raise NodeError while a container is being created, moved or deleted."""
     if container.phase == "moving":
         raise instance_busy("move")
@@ -295,7 +295,7 @@ def pause_between_scans(count: int, minimum: float) -> float:
     return max(minimum, count / 1000)
 
 
-class ChangedContainers:
+class ChangedInstances:
     """Tracks which containers have changed, for one reader that keeps data derived from their records.
 
     A container changes with its own records, snapshots, backups and profiles.
@@ -349,14 +349,14 @@ class ChangedContainers:
             self._pending.discard(id)
 
 
-class _LocalContainers:
+class _LocalInstances:
     """The cache behind `local_containers`."""
 
     def __init__(self) -> None:
-        self._changed = ChangedContainers(profile_settings=lambda _profile: None)
-        self._records: dict[str, Container] = {}
+        self._changed = ChangedInstances(profile_settings=lambda _profile: None)
+        self._records: dict[str, Instance] = {}
 
-    def current(self, log: RaftNode) -> dict[str, Container]:
+    def current(self, log: RaftNode) -> dict[str, Instance]:
         view = View(log.state)
         for id in self._changed.take(log, self._records):
             if (container := view.get(CONTAINERS, id)) and container.member == log.identity.member:
@@ -366,10 +366,10 @@ class _LocalContainers:
         return dict(self._records)
 
 
-_local_containers = _LocalContainers()
+_local_containers = _LocalInstances()
 
 
-def local_containers(log: RaftNode) -> dict[str, Container]:
+def local_containers(log: RaftNode) -> dict[str, Instance]:
     """Return the records of this member's containers in the latest database state, by ID in arbitrary order.
 
     Only changed records are read. With a scan, work that all members do at once would grow with members x containers.

@@ -28,14 +28,13 @@ from lxdnode.drivers.storage.refresh import Stage, Transfer, delete_replaced_fil
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import intents
+from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, Snapshot, expand
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.root_volume import root_quota, root_size, root_volume
-from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.snapshots.freeze import freezer_for
-from lxdnode.node.instances.source import ContainerSource, CopySource, ImageSource, SnapshotSource
+from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.source import CopySource, ImageSource, InstanceSource, SnapshotSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import restrictions
@@ -130,7 +129,7 @@ class Refreshes:
             receive = partial(self._receive, id, container, intent, source, gained, requestor)
             await self._replace_files(id, intent, receive, requestor)
 
-    async def rebuild(self, id: str, origin: ContainerSource, requestor: str) -> None:
+    async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Replace a container's files with those of a local image, or with none. Its snapshots are kept."""
         await self._node.wait_until_ready()
         async with self._containers.exclusive(id, "rebuild"):
@@ -209,7 +208,7 @@ class Refreshes:
     async def _receive(
         self,
         id: str,
-        container: Container,
+        container: Instance,
         intent: RefreshIntent,
         source: RefreshSource,
         gained: dict[str, Snapshot],
@@ -318,7 +317,7 @@ class Refreshes:
                 logger.warning("failed to delete the files that a refresh has replaced", error=str(error))
             await self._has_replaced_files.wait()
 
-    def _stage(self, container: Container, intent: RefreshIntent) -> Stage:
+    def _stage(self, container: Instance, intent: RefreshIntent) -> Stage:
         volume = root_volume(container)
         return stage_for(self._storage.driver(container.pool), volume, _pending_volume(container, intent.stage))
 
@@ -366,7 +365,7 @@ async def _while_frozen(freezer: Freezer, transfer: Transfer, destination: rsync
         await transfer(destination)
 
 
-def _stage_record(container: Container) -> Snapshot:
+def _stage_record(container: Instance) -> Snapshot:
     """Return the record of a stage. With the container's own settings, it satisfies the project's restrictions."""
     return Snapshot(name="", config=container.config, devices=container.devices, profiles=container.profiles)
 
@@ -381,7 +380,7 @@ def _pending_name(key: str) -> str:
     return f"refresh-{key[:8]}"
 
 
-def _pending_volume(container: Container, key: str) -> Volume:
+def _pending_volume(container: Instance, key: str) -> Volume:
     return Volume(Kind.SNAPSHOT, f"{container.qualified_name}/{_pending_name(key)}")
 
 

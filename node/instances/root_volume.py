@@ -19,14 +19,13 @@ from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import db, intents, name_reservations, source
-from lxdnode.node.instances.backups.paths import remove as remove_backups
+from lxdnode.node.instances import db, intents, name_reservations, snapshot_db, source
+from lxdnode.node.instances.backup_paths import remove as remove_backups
 from lxdnode.node.instances.intents import VOLUMES, SnapshotIntent, VolumeIntent
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Expanded, Instance, Snapshot, expand
+from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.snapshots.freeze import freezer_for
-from lxdnode.node.instances.source import ContainerSource
+from lxdnode.node.instances.source import InstanceSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions
@@ -44,7 +43,7 @@ def root_quota(instance: Expanded) -> int:
     return parse_size(root_size(instance)) or parse_size(instance.container.volume.get("size", ""))
 
 
-def root_volume(container: Container) -> Volume:
+def root_volume(container: Instance) -> Volume:
     """Return a container's volume, with its configuration."""
     return Volume(Kind.CONTAINER, container.qualified_name, container.volume)
 
@@ -64,7 +63,7 @@ class RootVolumes:
         """Delete a root volume's crash recovery record after its operation completed or was rolled back."""
         await self._node.local_state.delete(VOLUMES, id)
 
-    async def create(self, instance: Expanded, origin: ContainerSource) -> tuple[Snapshot, ...]:
+    async def create(self, instance: Expanded, origin: InstanceSource) -> tuple[Snapshot, ...]:
         """Create a container's root volume from its source, and return the snapshots created with it.
 
         The caller must call `clear_intent` afterwards.
@@ -110,7 +109,7 @@ class RootVolumes:
         if (paths := self._runner.paths(name)).logs.exists():
             await trio.to_thread.run_sync(paths.remove_logs)
 
-    async def _fill(self, instance: Expanded, origin: ContainerSource) -> None:
+    async def _fill(self, instance: Expanded, origin: InstanceSource) -> None:
         storage, pool, name, size = self._storage, instance.container.pool, instance.qualified_name, root_size(instance)
         match origin:
             case source.CopySource():
@@ -204,7 +203,7 @@ class RootVolumes:
         """Apply the `size` of a container's root disk device as the volume's quota."""
         await self.set_quota(instance.container, root_size(instance))
 
-    async def set_quota(self, container: Container, size: str) -> None:
+    async def set_quota(self, container: Instance, size: str) -> None:
         """Set the root volume's quota, or without a size, the one that it got from its pool's `volume.size`.
 
         The size is not enforced if the storage driver has no quota support.
@@ -214,19 +213,19 @@ class RootVolumes:
         if driver.capabilities.quotas:
             await driver.set_quota(root_volume(container), parse_size(size) or parse_size(default))
 
-    async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
+    async def remove(self, container: Instance, snapshots: Iterable[str] = ()) -> None:
         """Delete a container's local data and the named snapshots."""
         await self._storage.delete_container(container.pool, container.qualified_name, snapshots)
         await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.qualified_name)
 
-    async def acquire_shared(self, container: Container, snapshots: Iterable[str]) -> None:
+    async def acquire_shared(self, container: Instance, snapshots: Iterable[str]) -> None:
         """Activate on this host the volumes of a container in a shared pool that another member was using."""
         storage, pool, name = self._storage, container.pool, container.qualified_name
         await storage.shared.acquire(pool, name, snapshots)
         storage.link(name, storage.container_path(pool, name))
         storage.snapshots.link(pool, name)
 
-    async def release(self, container: Container, snapshots: Iterable[str]) -> None:
+    async def release(self, container: Instance, snapshots: Iterable[str]) -> None:
         """Remove the local data of a container that now belongs to another member.
 
         Volumes in a shared pool are kept.
@@ -239,7 +238,7 @@ class RootVolumes:
         else:
             await self.remove(container, snapshots)
 
-    async def remove_all(self, id: str, container: Container) -> None:
+    async def remove_all(self, id: str, container: Instance) -> None:
         """Delete a container's local data, including all snapshots and backups."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         await self.remove(container, self.snapshot_names(id))
@@ -260,7 +259,7 @@ class RootVolumes:
         async with storage.snapshots.mounted(pool, name, snapshots) as paths:
             await fsutil.sync(storage.container_path(pool, name), *paths.values())
 
-    async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Container) -> None:
+    async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Instance) -> None:
         """Delete the leftover copy of a container's volumes from `pool`, and restore its symlinks.
 
         The container itself must be in another pool.
@@ -342,7 +341,7 @@ class RootVolumes:
                             pending.append(id)
         return pending
 
-    async def _recover_intent(self, id: str, intent: VolumeIntent, container: Container | None) -> None:
+    async def _recover_intent(self, id: str, intent: VolumeIntent, container: Instance | None) -> None:
         if intent.work == "rename" and container is not None and container.pool == intent.pool:
             stale_name = intent.new if container.qualified_name == intent.name else intent.name
             if not self._is_claimed(id, intent.pool, stale_name):
@@ -370,11 +369,11 @@ class RootVolumes:
     async def _remove_unless_name_reused(self, id: str, intent: VolumeIntent) -> None:
         """Delete the volumes of an interrupted creation, unless another container has taken the name since."""
         if name_reservations.find_owner(self._node.store.view(), intent.name) in (None, id):
-            created = Container(name=intent.name, member=self._node.member, pool=intent.pool)
+            created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self.remove(created, intent.snapshots)
 
 
-async def _source_snapshots(origin: ContainerSource, pool: str) -> tuple[Snapshot, ...]:
+async def _source_snapshots(origin: InstanceSource, pool: str) -> tuple[Snapshot, ...]:
     """Return the snapshots that are created together with the container from its source."""
     match origin:
         case source.MigrationSource():

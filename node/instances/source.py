@@ -4,14 +4,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from lxdnode.node.images.records import Remote
-from lxdnode.node.instances.migrations.sink import ContainerSink
-from lxdnode.node.instances.records import Container, Snapshot
+from lxdnode.node.instances.migration_sink import InstanceSink
+from lxdnode.node.instances.records import Instance, Snapshot
 from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 
 @dataclass(frozen=True, kw_only=True)
-class ContainerSource:
+class InstanceSource:
     """The source of a new container, with the defaults that the container inherits from it.
 
     This base class itself stands for an empty container.
@@ -32,7 +32,7 @@ class ContainerSource:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ImageSource(ContainerSource):
+class ImageSource(InstanceSource):
     """Container source: an image in this cluster, identified by its full fingerprint."""
 
     fingerprint: str
@@ -40,7 +40,7 @@ class ImageSource(ContainerSource):
 
 
 @dataclass(frozen=True, kw_only=True)
-class RemoteImageSource(ContainerSource):
+class RemoteImageSource(InstanceSource):
     """Container source: an image on a remote server. It is replaced by a local image source after the download."""
 
     source: Remote
@@ -48,7 +48,7 @@ class RemoteImageSource(ContainerSource):
 
 
 @dataclass(frozen=True, kw_only=True)
-class CopySource(ContainerSource):
+class CopySource(InstanceSource):
     """Container source: another container on this member, and the snapshots to copy with it.
 
     Attributes:
@@ -57,28 +57,28 @@ class CopySource(ContainerSource):
     """
 
     id: str
-    container: Container
+    container: Instance
     snapshots: tuple[Snapshot, ...]
     with_snapshots: bool = True
     allow_inconsistent: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
-class RemoteCopySource(ContainerSource):
+class RemoteCopySource(InstanceSource):
     """Container source: a container or snapshot on another member, transferred with the migration protocol."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class SnapshotSource(ContainerSource):
+class SnapshotSource(InstanceSource):
     """Container source: a named snapshot of a container on this member."""
 
     id: str
-    container: Container
+    container: Instance
     snapshot: str
 
 
 @dataclass(frozen=True, kw_only=True)
-class BackupSource(ContainerSource):
+class BackupSource(InstanceSource):
     """Container source: a decompressed backup tarball and the snapshots in it.
 
     Attributes:
@@ -93,7 +93,7 @@ class BackupSource(ContainerSource):
 
 
 @dataclass(frozen=True, kw_only=True)
-class MigrationSource(ContainerSource):
+class MigrationSource(InstanceSource):
     """Container source: an incoming migration from another server."""
 
-    sink: ContainerSink
+    sink: InstanceSink

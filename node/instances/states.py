@@ -19,16 +19,16 @@ from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import (
     STATUS_CODES,
     STOPPED,
-    Container,
     Expanded,
+    Instance,
     displayed_state,
     expand,
     local_containers,
 )
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
@@ -59,7 +59,7 @@ async def read(
     runner: Runner,
     instance: Expanded,
     host_interfaces: dict[int, str] | None = None,
-    usages: Mapping[ContainerHandle, usage.Usage] | None = None,
+    usages: Mapping[InstanceHandle, usage.Usage] | None = None,
 ) -> dict[str, Any]:
     """Return the API state object of a container on this member.
 
@@ -93,7 +93,7 @@ async def read(
     }
 
 
-def _read_usage(runner: Runner, live: ContainerHandle) -> usage.Usage:
+def _read_usage(runner: Runner, live: InstanceHandle) -> usage.Usage:
     return usage.read(live.running.init, live.running.groups, runner.layout)
 
 
@@ -182,7 +182,7 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
 
 
 async def states_by_member(
-    node: Node, runner: Runner, view: View, containers: Mapping[str, Container], project: str | None = None
+    node: Node, runner: Runner, view: View, containers: Mapping[str, Instance], project: str | None = None
 ) -> dict[int, States]:
     """Query members in parallel for container states. Members that are or become unreachable are omitted.
 

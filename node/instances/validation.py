@@ -19,7 +19,7 @@ from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
-from lxdnode.node.instances.records import Config, Container, Devices, Expanded, overlay
+from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, overlay
 from lxdnode.node.networks.records import find_bridge, find_network
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -294,7 +294,7 @@ def check_inherited_root_disk(
         raise Invalid(f"Update will cause the container to rely on a profile's root disk device but {problem}.")
 
 
-def check_root_disk(old: Container, devices: Mapping[str, Mapping[str, str]]) -> None:
+def check_root_disk(old: Instance, devices: Mapping[str, Mapping[str, str]]) -> None:
     """Check that an update does not change the storage pool of the root disk, given local or expanded devices."""
     pools = [device.get("pool") for device in devices.values() if is_root(device)]
     if len(pools) != 1 or pools[0] == old.pool:

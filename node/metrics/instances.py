@@ -6,7 +6,7 @@ from functools import partial
 
 from lxdnode.drivers.linux import container_stats
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
 from lxdnode.node.metrics.exposition import Samples
@@ -39,7 +39,7 @@ async def read_all(runner: Runner) -> tuple[list[Reading], int]:
     return sorted(readings.values(), key=lambda reading: reading.name), unreadable
 
 
-async def _read(runner: Runner, handles: Mapping[str, ContainerHandle], id: str) -> Reading:
+async def _read(runner: Runner, handles: Mapping[str, InstanceHandle], id: str) -> Reading:
     handle = handles[id]
     disks = (device for device in handle.desired_devices.values() if device.get("type") == "disk")
     sources = {disk["path"]: disk.get("source", "") for disk in disks if disk.get("path")}

@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.dnsmasq import StaticLease
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedContainers, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedInstances, Expanded, expand
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced, take_turn
@@ -178,7 +178,7 @@ class StaticLeases:
     """
 
     def __init__(self) -> None:
-        self._changed = ChangedContainers(profile_settings=lambda profile: profile.devices)
+        self._changed = ChangedInstances(profile_settings=lambda profile: profile.devices)
         self._lock = trio.Lock()
         self._by_container: dict[str, tuple[_Candidate, ...]] = {}
         """Lease requests by container ID, as of the last Raft index read."""

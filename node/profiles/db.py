@@ -12,7 +12,7 @@ from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error,
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
-from lxdnode.node.instances.records import CONTAINERS, Container, expand, profile_users
+from lxdnode.node.instances.records import CONTAINERS, Instance, expand, profile_users
 from lxdnode.node.networks.records import find_network
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
@@ -130,7 +130,7 @@ def _check_root_disks(tx: Tx, id: str) -> None:
             raise Invalid("At least one instance relies on this profile's root disk device")
 
 
-def containers_using(view: View, id: str) -> list[tuple[str, Container]]:
+def containers_using(view: View, id: str) -> list[tuple[str, Instance]]:
     """Return (ID, record) for each container that uses a profile, sorted by project and name."""
     containers = [(user, view.get(CONTAINERS, user)) for user in profile_users(view, id)]
     existing = [(id, container) for id, container in containers if container is not None]

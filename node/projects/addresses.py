@@ -15,7 +15,7 @@ from lxdnode.drivers.config import split_list
 from lxdnode.drivers.network import fan
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Container, Devices, Status, profile_users
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Instance, Status, profile_users
 from lxdnode.node.members.db import members
 from lxdnode.node.networks.records import FORWARDS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
@@ -96,7 +96,7 @@ def _changed_containers(tx: Tx) -> set[str]:
     return changed
 
 
-def _gains(tx: Tx, id: str) -> Iterator[tuple[Container, str, _Address]]:
+def _gains(tx: Tx, id: str) -> Iterator[tuple[Instance, str, _Address]]:
     """Yield (container, NIC name, address) for each address that a client's change adds to a container's project."""
     after = tx.preview()
     if (new := after.get(CONTAINERS, id)) is None:
@@ -108,7 +108,7 @@ def _gains(tx: Tx, id: str) -> Iterator[tuple[Container, str, _Address]]:
             yield new, nic, address
 
 
-def _devices(view: View, container: Container) -> Devices:
+def _devices(view: View, container: Instance) -> Devices:
     """Return a container's expanded devices. `expand` would be too slow for all containers."""
     devices: Devices = {}
     for profile in filter(None, (view.get(PROFILES, id) for id in container.profiles)):
@@ -116,7 +116,7 @@ def _devices(view: View, container: Container) -> Devices:
     return devices | container.devices
 
 
-def _of_container(view: View, id: str, container: Container) -> dict[_Address, str]:
+def _of_container(view: View, id: str, container: Instance) -> dict[_Address, str]:
     """Return the configured, generated and allocated addresses of a container, each with the name of its NIC."""
     status = view.get(STATUS, id) or Status()
     found: dict[_Address, str] = {}

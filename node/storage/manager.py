@@ -15,7 +15,7 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import Container
+from lxdnode.node.instances.records import Instance
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.migration.session import Sink
@@ -243,7 +243,7 @@ class Storage(Pools):
         self,
         pool: str,
         name: str,
-        source: Container,
+        source: Instance,
         snapshots: Sequence[str],
         size: str,
         freeze: Freezer | None = None,
@@ -334,7 +334,7 @@ class Storage(Pools):
         for snapshot in snapshots:
             await self.snapshots.recover_rename(pool, (stale_name, snapshot), (right, snapshot))
 
-    async def usage(self, container: Container) -> int | None:
+    async def usage(self, container: Instance) -> int | None:
         """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""
         return await self.driver(container.pool).usage(
             Volume(Kind.CONTAINER, container.qualified_name, container.volume)

@@ -22,7 +22,7 @@ from lxdnode.drivers.storage import block_volume_files, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
-from lxdnode.node.instances.failover.records import is_volume_handed_over
+from lxdnode.node.instances.availability.records import is_volume_handed_over
 from lxdnode.node.local_state import LocalState, log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db

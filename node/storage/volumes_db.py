@@ -12,7 +12,7 @@ from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import KIND as CONTAINER
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -444,7 +444,7 @@ def _sees(view: View, project: str, volume: Volume) -> bool:
     return effective_project(view, project, VOLUMES_FEATURE) == volume.project
 
 
-def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
+def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
     """Return the containers with a local disk device that refers to a volume."""
     candidates = potential_users(view, pool, volume)
     return [
@@ -454,7 +454,7 @@ def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, 
     ]
 
 
-def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
+def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
     """Return the containers that could use a volume: those that see it, on its member unless the pool is shared."""
     pool_record = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared

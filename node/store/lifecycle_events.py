@@ -18,7 +18,7 @@ import trio
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, Certificate
 from lxdnode.node.cluster_resources.records import ClusterResource
 from lxdnode.node.images.records import ALIASES, IMAGES, Alias, Image
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Backup, Container, Snapshot
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Backup, Instance, Snapshot
 from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS, Acl, Forward
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -91,7 +91,7 @@ class _Visible:
     parent: str = ""
 
 
-def _instance(_view: View, _group: str, _id: str, record: Container) -> _Visible | None:
+def _instance(_view: View, _group: str, _id: str, record: Instance) -> _Visible | None:
     if record.phase == "pending":
         return None
     settings = (record.config, record.devices, record.profiles, record.description, record.ephemeral)

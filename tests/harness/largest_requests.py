@@ -232,8 +232,8 @@ class Tenant:
         bases: dict[str, dict[str, Any]] = {
             "AliasesPost": {"name": name, "target": self._image},
             "AliasPut": {"target": self._image},
-            "ContainerPut": {"profiles": ["default"]},
-            "ContainersPost": {"name": name, "source": {"type": "none"}},
+            "InstancePut": {"profiles": ["default"]},
+            "InstancesPost": {"name": name, "source": {"type": "none"}},
             "ExecPost": {"command": ["true"]},
             "ImagesPost": {"source": {"type": "container", "name": "user0"}},
             "ProfilesPost": {"name": name},

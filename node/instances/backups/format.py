@@ -15,8 +15,8 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
 from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import Devices, Expanded, Snapshot
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.profiles import bounds
 from lxdnode.node.storage.records import Pool

@@ -22,12 +22,12 @@ from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import import_policy, signing
 from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Devices, Snapshot, overlay
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.source import BackupSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
@@ -264,13 +264,13 @@ def _choose_pool(view: View, project: str, wanted: str) -> str:
         return root_disk(roots)[1]["pool"]
 
 
-def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) -> instance_db.ContainerSpec:
+def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) -> instance_db.InstanceSpec:
     """Build a container creation request from a backup entry, dropping the recorded power state.
 
     Args:
         pool: Pool for the root disk, or "" to keep the original one.
     """
-    return instance_db.ContainerSpec(
+    return instance_db.InstanceSpec(
         name=name,
         project=project,
         architecture=saved.architecture,
@@ -290,7 +290,7 @@ def _with_volume(snapshot: Snapshot, description: BackupConfig) -> Snapshot:
     return msgspec.structs.replace(snapshot, volume=volume.user_keys or None, volume_description=volume.description)
 
 
-def _with_new_name(container: instance_db.ContainerSpec, name: str) -> instance_db.ContainerSpec:
+def _with_new_name(container: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
     """Return a container specification with a new name and without its UUID and volatile MAC addresses.
 
     They are dropped because the original container may still exist.
@@ -299,7 +299,7 @@ def _with_new_name(container: instance_db.ContainerSpec, name: str) -> instance_
     return replace(container, name=name, config=config)
 
 
-def _override_root_pool(view: View, container: instance_db.ContainerSpec, pool: str) -> Devices:
+def _override_root_pool(view: View, container: instance_db.InstanceSpec, pool: str) -> Devices:
     """Return a container's devices with the root disk on `pool`, overriding or adding one if necessary."""
     profiles = [
         profile for _, profile in find_profiles_for_create(view, container.project, list(container.profiles or ()))

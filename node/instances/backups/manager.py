@@ -14,15 +14,14 @@ import trio
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import archive, fsutil
-from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances import backup_db, snapshot_db
+from lxdnode.node.instances.backup_paths import backup_path
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import signing
-from lxdnode.node.instances.backups.paths import backup_path
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import Backup, Expanded, Snapshot, expand
+from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return

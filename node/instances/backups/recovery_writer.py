@@ -18,9 +18,9 @@ from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node.errors import error_message
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import format as backup_format
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Container, expand, local_containers
-from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Instance, expand, local_containers
 from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.state import Node
@@ -140,7 +140,7 @@ class RecoveryWriter:
             self._schedule([job])
         done.set()
 
-    def _local_container(self, id: str) -> Container | None:
+    def _local_container(self, id: str) -> Instance | None:
         container = self._node.store.view().get(CONTAINERS, id)
         return (
             container if container and (container.member, container.phase) == (self._node.member, "created") else None

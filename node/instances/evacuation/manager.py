@@ -15,9 +15,9 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.availability.policy import is_protected
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps, Relocation, Resumption
-from lxdnode.node.instances.failover.policy import is_protected
 from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of

@@ -6,7 +6,7 @@ from lxdnode.drivers.config import is_false
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.storage import registry
-from lxdnode.node.instances.failover import policy as failover_policy
+from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import find_bridge

@@ -11,12 +11,12 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.autostart import shutdown_timeout
-from lxdnode.node.instances.backups.db import list_backups
+from lxdnode.node.instances.backup_db import list_backups
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.records import Expanded, expand
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -78,7 +78,7 @@ class EvacuationSteps:
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
                 await self._stop(id, member, requestor, live)
 
-    async def _stop(self, id: str, member: int, requestor: str, live: ContainerHandle) -> None:
+    async def _stop(self, id: str, member: int, requestor: str, live: InstanceHandle) -> None:
         """Stop a locked container, after recording that it must run again."""
         is_stopping = bool(self._get(id).status.stopped_for)  # An interrupted attempt may have begun the shutdown.
         if live.running.alive:
@@ -136,7 +136,7 @@ class EvacuationSteps:
         """Return whether nothing can be copied while a container runs: it is renamed, or on a shared pool."""
         return request.mode != policy.LIVE_MIGRATE and (bool(request.name) or self._moves.is_shared(id))
 
-    def _may_checkpoint(self, live: ContainerHandle) -> bool:
+    def _may_checkpoint(self, live: InstanceHandle) -> bool:
         return self._runner.checkpoints.is_available() and not live.is_frozen
 
     async def start(self, id: str, requestor: str) -> None:

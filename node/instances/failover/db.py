@@ -10,9 +10,9 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import placement
-from lxdnode.node.instances.failover import policy
-from lxdnode.node.instances.failover.records import (
+from lxdnode.node.instances import placement, snapshot_db
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import (
     DIVERGENCES,
     FAILING_OVER,
     FAILOVERS,
@@ -31,7 +31,6 @@ from lxdnode.node.instances.failover.records import (
 )
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member

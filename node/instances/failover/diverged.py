@@ -12,10 +12,9 @@ from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable, error_message
 from lxdnode.node.http.operation_websockets import Socket
-from lxdnode.node.instances import intents, states
-from lxdnode.node.instances.backups import paths as backup_paths
+from lxdnode.node.instances import backup_paths, intents, states
+from lxdnode.node.instances.availability.records import DIVERGENCES, FAILING_OVER, FAILOVERS, Divergence, VolumeRef
 from lxdnode.node.instances.failover import db
-from lxdnode.node.instances.failover.records import DIVERGENCES, FAILING_OVER, FAILOVERS, Divergence, VolumeRef
 from lxdnode.node.instances.failover.replication import Replication, host_volume
 from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.records import CONTAINERS

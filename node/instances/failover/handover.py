@@ -13,9 +13,10 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import HANDOVERS, Handover, pending_handover
 from lxdnode.node.instances.evacuation import db as evacuation_db
-from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import HANDOVERS, Handover, pending_handover
+from lxdnode.node.instances.failover import db
 from lxdnode.node.instances.failover.replication import Replication, host_volume
 from lxdnode.node.instances.failover.targets import choose_target
 from lxdnode.node.instances.lifecycle import Lifecycle

@@ -10,10 +10,11 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception, is_internal_error
 from lxdnode.node.instances.autostart import int_config
-from lxdnode.node.instances.failover import db, policy, status
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
+from lxdnode.node.instances.failover import db, status
 from lxdnode.node.instances.failover.diverged import DivergedData
 from lxdnode.node.instances.failover.handover import Releases
-from lxdnode.node.instances.failover.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
 from lxdnode.node.instances.failover.replication import Interrupted, Replication
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.failover.takeover import Takeovers

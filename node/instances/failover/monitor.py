@@ -10,15 +10,16 @@ import structlog
 import trio
 
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.failover import db, handover, lease_db, policy
-from lxdnode.node.instances.failover.lease import SILENT_AFTER
-from lxdnode.node.instances.failover.records import (
+from lxdnode.node.instances.availability import lease_db, policy
+from lxdnode.node.instances.availability.lease import SILENT_AFTER
+from lxdnode.node.instances.availability.records import (
     FAILING_OVER,
     HANDOVERS,
     LEASES,
     Lease,
     pending_handover,
 )
+from lxdnode.node.instances.failover import db, handover
 from lxdnode.node.instances.failover.targets import choose_target
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand

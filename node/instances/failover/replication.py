@@ -19,12 +19,13 @@ from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents, placement
-from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
+from lxdnode.node.instances.failover import db
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS, SCHEDULED, STATE_CHANGES
 from lxdnode.node.instances.records import Expanded, check_created, expand
+from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.snapshots.freeze import freezer_for
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY

@@ -9,8 +9,9 @@ import structlog
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.history.queries import REPLICATION
-from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef
+from lxdnode.node.instances.failover import db
 from lxdnode.node.instances.failover.replication import ReplicaRequest, all_replicas, host_volume, replicas_in
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of

@@ -7,8 +7,8 @@ from datetime import datetime
 
 import msgspec
 
-from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import (
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import (
     FAILING_OVER,
     FAILOVERS,
     HANDOVERS,
@@ -17,6 +17,7 @@ from lxdnode.node.instances.failover.records import (
     pending_handover,
     replicas_of,
 )
+from lxdnode.node.instances.failover import db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members

@@ -10,9 +10,10 @@ import structlog
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
-from lxdnode.node.instances.failover import db, handover, policy
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import Divergence, Handover, pending_handover
+from lxdnode.node.instances.failover import db, handover
 from lxdnode.node.instances.failover.diverged import DivergedData
-from lxdnode.node.instances.failover.records import Divergence, Handover, pending_handover
 from lxdnode.node.instances.failover.replication import host_volume
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.lifecycle import Lifecycle

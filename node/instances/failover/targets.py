@@ -4,8 +4,9 @@ from collections.abc import Collection, Mapping
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import placement
-from lxdnode.node.instances.failover import db, policy
-from lxdnode.node.instances.failover.records import replicas_of
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import replicas_of
+from lxdnode.node.instances.failover import db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node

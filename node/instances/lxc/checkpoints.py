@@ -31,9 +31,9 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
-from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -109,14 +109,14 @@ class Checkpoints:
     def abort_restore(self, id: str) -> bool:
         """Abort a container's CRIU restore, which fails its start. Return False if no restore is in progress."""
         return checkpoint.abort_restore(
-            ContainerPaths(self._node.directory, expand(self._node.store.view(), id).qualified_name).logs
+            InstancePaths(self._node.directory, expand(self._node.store.view(), id).qualified_name).logs
         )
 
     async def delete(self, id: str) -> None:
         """Delete a container's checkpoint, if it has one."""
         await fsutil.remove(self.checkpoint_path(id))
 
-    async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
+    async def predump(self, id: str, live: InstanceHandle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump a running container's memory in rounds before its final checkpoint.
 
         Returns:
@@ -142,7 +142,7 @@ class Checkpoints:
     async def checkpointed(
         self,
         id: str,
-        live: ContainerHandle,
+        live: InstanceHandle,
         *,
         stop: bool,
         predumps: Sequence[int] = (),
@@ -189,8 +189,8 @@ class Checkpoints:
             await fsutil.remove(state)
             await self.clear_intent(id)
 
-    def _paths(self, live: ContainerHandle) -> ContainerPaths:
-        return ContainerPaths(self._node.directory, live.running.name)
+    def _paths(self, live: InstanceHandle) -> InstancePaths:
+        return InstancePaths(self._node.directory, live.running.name)
 
     async def clear_intent(self, id: str) -> None:
         """Delete the crash recovery record of a container's checkpoint."""
@@ -224,7 +224,7 @@ class Checkpoints:
         )
 
 
-def _subject(live: ContainerHandle, paths: ContainerPaths) -> DumpTarget:
+def _subject(live: InstanceHandle, paths: InstancePaths) -> DumpTarget:
     if not live.running.alive:  # The process that stands in for its init may be a hook on the host.
         raise DriverError(f"Container {live.running.name} is not running")
     mounts = [

@@ -18,15 +18,15 @@ from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.driver import Command, Console, ExecSpec, ShiftVolumes, StartSpec
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
+from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.driver.interface import Command, Console, ExecSpec, ShiftVolumes, StartSpec
 from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config
 from lxdnode.node.instances.lxc.devices import DeviceManager, lxc_parts
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.attached_devices import AttachedDevice
-from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
-from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.start_settings import cgroup_name
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -67,7 +67,7 @@ class LxcDriver:
             await self._lxcfs.check()
             task_status.started()
 
-    async def maintain(self, live: Mapping[str, ContainerHandle]) -> None:
+    async def maintain(self, live: Mapping[str, InstanceHandle]) -> None:
         await self._lxcfs.run(self._runtime.spawner, live)
 
     async def validate(self, config: Mapping[str, str]) -> None:
@@ -172,5 +172,5 @@ class LxcDriver:
     def _with_start_marker(self, running: RunningContainer) -> RunningContainer:
         return replace(running, is_start_incomplete=self._paths(running.name).starting.exists())
 
-    def _paths(self, name: str) -> ContainerPaths:
-        return ContainerPaths(self._node.directory, name)
+    def _paths(self, name: str) -> InstancePaths:
+        return InstancePaths(self._node.directory, name)

@@ -12,8 +12,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import lxcfs
 from lxdnode.drivers.lxc import mounts
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
-from lxdnode.node.instances.running.attached_devices import AttachedDevice
-from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 
 logger = structlog.get_logger(__name__)
 _POLL_INTERVAL = 2.0
@@ -43,7 +43,7 @@ class LxcfsWatcher:
             await self.check()  # liblxc would wait forever for a hung lxcfs.
         return {LXCFS: self._current} if self._current else {}
 
-    async def run(self, spawner: ForkServer, running: Mapping[str, ContainerHandle]) -> None:
+    async def run(self, spawner: ForkServer, running: Mapping[str, InstanceHandle]) -> None:
         """Poll lxcfs and repair its mounts in running containers, until cancelled.
 
         A container with hung files does not block the other containers.
@@ -72,7 +72,7 @@ class LxcfsWatcher:
         else:
             logger.info("lxcfs is responding again: containers see their own memory and CPUs")
 
-    async def _remount(self, spawner: ForkServer, live: ContainerHandle) -> None:
+    async def _remount(self, spawner: ForkServer, live: InstanceHandle) -> None:
         """Update a container's lxcfs mounts to match the current lxcfs instance on the host."""
         async with live.lock:
             try:
@@ -95,9 +95,9 @@ class LxcfsWatcher:
         return pause
 
     async def _replace_mounts(
-        self, spawner: ForkServer, live: ContainerHandle, old: AttachedDevice | None, new: AttachedDevice | None
+        self, spawner: ForkServer, live: InstanceHandle, old: AttachedDevice | None, new: AttachedDevice | None
     ) -> None:
-        init, file = live.running.init, ContainerPaths(self._directory, live.running.name).attached_devices
+        init, file = live.running.init, InstancePaths(self._directory, live.running.name).attached_devices
         # Until this completes, the saved state matches neither instance, so that a retry starts over.
         live.attached_devices[LXCFS] = AttachedDevice({}, [*_mounts(new or old)])
         live.save_attached_devices(file)

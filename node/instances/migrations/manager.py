@@ -19,14 +19,14 @@ from lxdnode.drivers.storage.base import Freezer
 from lxdnode.drivers.storage.btrfs import streams as btrfs
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.intents import check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.migrations.sink import FINAL, ContainerSink
+from lxdnode.node.instances.migration_sink import FINAL, InstanceSink
 from lxdnode.node.instances.moves.live_cutover import live_cutover
-from lxdnode.node.instances.records import STOPPED, Container, Snapshot, expand
+from lxdnode.node.instances.records import STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.refresh import Refreshes
-from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.source import MigrationSource
 from lxdnode.node.instances.validation import find_profiles_for_create
 from lxdnode.node.migration import messages
@@ -92,7 +92,7 @@ class Migrations:
 
     async def receive(
         self,
-        wanted: instance_db.ContainerSpec,
+        wanted: instance_db.InstanceSpec,
         sockets: MigrationSockets,
         operation: str,
         requestor: str,
@@ -109,7 +109,7 @@ class Migrations:
             with_checkpoints: Accept the checkpoints of stateful snapshots.
         """
         id = str(uuid.uuid4())
-        sink = ContainerSink(
+        sink = InstanceSink(
             self._node,
             self._storage,
             self._containers.runner.checkpoints,
@@ -147,7 +147,7 @@ class Migrations:
         """
         await self._node.wait_until_ready()
         checkpoints = self._containers.runner.checkpoints
-        sink = ContainerSink(
+        sink = InstanceSink(
             self._node, self._storage, checkpoints, id, sockets, report, lambda: None, False, with_checkpoints
         )
         try:
@@ -160,7 +160,7 @@ class Migrations:
             raise
         await sink.accept()
 
-    async def _resume(self, id: str, sink: ContainerSink, requestor: str) -> None:
+    async def _resume(self, id: str, sink: InstanceSink, requestor: str) -> None:
         """Restore and resume a live-migrated container, after which the source stops its copy.
 
         On failure, the local container is deleted and the source keeps running.
@@ -253,7 +253,7 @@ class Migrations:
 
     @asynccontextmanager
     async def _streams(
-        self, container: Container, snapshots: list[str], freeze: Freezer | None, fits: Fits
+        self, container: Instance, snapshots: list[str], freeze: Freezer | None, fits: Fits
     ) -> AsyncIterator[list[tuple[Subvolume, AsyncGenerator[bytes, None]]]]:
         async with self._storage.streams.readonly_copies(
             container.pool, container.qualified_name, snapshots, fits, freeze
@@ -282,7 +282,7 @@ async def _freeze_with_timeout(freeze: Freezer) -> AsyncIterator[None]:
             yield
 
 
-def with_local_pool(view: View, wanted: instance_db.ContainerSpec) -> instance_db.ContainerSpec:
+def with_local_pool(view: View, wanted: instance_db.InstanceSpec) -> instance_db.InstanceSpec:
     """Return an incoming container's specification with its root disk on a pool that exists here.
 
     Raises:

@@ -8,12 +8,10 @@ import msgspec
 
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.errors import NodeError, NotFound
-from lxdnode.node.instances import cloud_init, name_reservations, validation, volatile
+from lxdnode.node.instances import backup_db, cloud_init, name_reservations, snapshot_db, validation, volatile
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.backups import db as backup_db
-from lxdnode.node.instances.failover.records import LEASES
-from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, check_created, expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
+from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.storage.records import POOLS
@@ -125,12 +123,12 @@ def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool
         snapshot_db.change_pool(tx, id, pool)
 
 
-def _check_moving(container: Container, operation: str) -> None:
+def _check_moving(container: Instance, operation: str) -> None:
     if container.phase != "moving" or container.operation != operation:
         raise NodeError(f"The move of container '{container.name}' was aborted")
 
 
-def _get(tx: Tx, id: str) -> Container:
+def _get(tx: Tx, id: str) -> Instance:
     container = tx.get(CONTAINERS, id)
     if container is None:
         raise NotFound

@@ -12,9 +12,9 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.handle import ContainerHandle
 
 logger = structlog.get_logger(__name__)
 
@@ -29,7 +29,7 @@ class CheckpointFailed(DriverError):
         )
 
 
-def check_not_frozen(live: ContainerHandle) -> None:
+def check_not_frozen(live: InstanceHandle) -> None:
     """Raise NodeError if a container is frozen."""
     if live.is_frozen:
         raise NodeError("Container is frozen. Unfreeze or stop it first")
@@ -39,7 +39,7 @@ def check_not_frozen(live: ContainerHandle) -> None:
 async def live_cutover(
     containers: Lifecycle,
     instance: Expanded,
-    live: ContainerHandle,
+    live: InstanceHandle,
     directory: Path | None = None,
     predumps: Sequence[int] = (),
 ) -> AsyncIterator[None]:

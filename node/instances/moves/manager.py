@@ -27,16 +27,16 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import name_reservations
-from lxdnode.node.instances.backups.paths import remove as remove_backups
-from lxdnode.node.instances.failover.records import has_diverged
+from lxdnode.node.instances.availability.records import has_diverged
+from lxdnode.node.instances.backup_paths import remove as remove_backups
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused, check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Container, Expanded, expand
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Expanded, Instance, expand
 from lxdnode.node.instances.root_volume import root_size
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -55,7 +55,7 @@ _CLEANUP_TIMEOUT = 30.0
 T = TypeVar("T")
 _RETRY_INTERVAL = 2.0
 """Seconds between attempts to determine the outcome of a move while there is no quorum."""
-StopCallback = Callable[[ContainerHandle], Awaitable[None]]
+StopCallback = Callable[[InstanceHandle], Awaitable[None]]
 
 
 class HandoverRequest(msgspec.Struct):
@@ -185,7 +185,7 @@ class Moves:
     async def _send_running(
         self,
         id: str,
-        live: ContainerHandle,
+        live: InstanceHandle,
         target: int,
         handover: HandoverRequest,
         requestor: str,
@@ -216,7 +216,7 @@ class Moves:
         await self._finalize_or_defer(id)
 
     async def _send_processes(
-        self, id: str, live: ContainerHandle, target: int, handover: HandoverRequest, *, may_fail: bool
+        self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
     ) -> bool:
         """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
         checkpoints, instance = self._containers.runner.checkpoints, expand(self._node.store.view(), id)
@@ -289,13 +289,13 @@ class Moves:
                 async for block in source:
                     yield block
 
-    def _get_outgoing(self, id: str) -> Container:
+    def _get_outgoing(self, id: str) -> Instance:
         container = self._get(id)
         if container.phase != "moving" or container.member != self._node.member:
             raise NodeError(f"Container '{container.name}' is not being moved from this member")
         return container
 
-    async def _stream(self, container: Container, snapshot: str) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, container: Instance, snapshot: str) -> AsyncGenerator[bytes, None]:
         name = f"{container.qualified_name}/{snapshot}" if snapshot else container.qualified_name
         async with self._storage.mounted(container.pool, name) as volume, aclosing(tar_transfer.send(volume)) as blocks:
             async for block in blocks:
@@ -626,7 +626,7 @@ class Moves:
         has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
         if not self._is_name_reused(id, intent.name) and not has_failed_over:
             await self._containers.runner.kill_by_name(intent.name)
-            created = Container(name=intent.name, member=self._node.member, pool=intent.pool)
+            created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self._root_volumes.release(created, intent.snapshots)
         remove_backups(self._node.directory, intent.backups)
 
@@ -680,7 +680,7 @@ class Moves:
         self._first_pass_received.pop(id, None)
         await self._node.local_state.delete(MOVES, id)
 
-    def _get(self, id: str) -> Container:
+    def _get(self, id: str) -> Instance:
         container = self._node.store.view().get(CONTAINERS, id)
         if container is None:
             raise NotFound

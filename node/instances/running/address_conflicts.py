@@ -15,9 +15,9 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import fan, keys
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import ip_allocations, validation
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, Expanded, expand
-from lxdnode.node.instances.running.attached_devices import AttachedDevice
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
@@ -38,7 +38,7 @@ class AddressGuard:
     Conflicts are raised as DriverError, like any other failure to start a device."""
 
     def __init__(
-        self, node: Node, networks: Networks, reports: StatusWriter, live: Mapping[str, ContainerHandle]
+        self, node: Node, networks: Networks, reports: StatusWriter, live: Mapping[str, InstanceHandle]
     ) -> None:
         self._node = node
         self._networks = networks
@@ -46,7 +46,7 @@ class AddressGuard:
         self._live = live
         self._reserved: list[tuple[str, Addresses]] = []
         """(container ID, addresses) for each start or device change in progress."""
-        self._attached = WeakKeyDictionary[ContainerHandle, tuple[dict[str, AttachedDevice], Addresses]]()
+        self._attached = WeakKeyDictionary[InstanceHandle, tuple[dict[str, AttachedDevice], Addresses]]()
         """The addresses of each running container, with the attached devices that they were derived from."""
 
     def held(self) -> dict[tuple[str, str], str]:
@@ -57,7 +57,7 @@ class AddressGuard:
         # Use the attached NICs, not the configured ones: a profile can give a container an address that it never gets.
         return [*((id, self._attached_addresses(live)) for id, live in self._live.items()), *self._reserved]
 
-    def _attached_addresses(self, live: ContainerHandle) -> Addresses:
+    def _attached_addresses(self, live: InstanceHandle) -> Addresses:
         """Return a running container's addresses. They are remembered, because each start checks all containers."""
         known = self._attached.get(live)
         if known is None or known[0] != live.attached_devices:
@@ -115,7 +115,7 @@ class AddressGuard:
                 raise
 
     @contextmanager
-    def changing(self, instance: Expanded, live: ContainerHandle) -> Iterator[None]:
+    def changing(self, instance: Expanded, live: InstanceHandle) -> Iterator[None]:
         """Reserve the addresses that a running container gains while its devices change."""
         present = self._attached_addresses(live)
         wanted = _addresses(used_by.nics_of(instance))
@@ -182,7 +182,7 @@ def _addresses(nics: Iterable[used_by.Nic]) -> Addresses:
     return {(nic.parent, address): nic for nic in bridged for address in (nic.ipv4, nic.ipv6, nic.hwaddr) if address}
 
 
-def _attached_nics(live: ContainerHandle) -> Iterator[used_by.Nic]:
+def _attached_nics(live: InstanceHandle) -> Iterator[used_by.Nic]:
     for name, plugged in live.attached_devices.items():
         for part in plugged.parts:
             if isinstance(part, Nic) and (nic := used_by.describe(live.running.name, name, plugged.entry, part.hwaddr)):

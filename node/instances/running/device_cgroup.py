@@ -1,7 +1,7 @@
 """Maintain the device cgroup allowlist of a running container.
 
 A rule is granted only while the device is configured and still exists on the host, because the next host device can get
-the same numbers. This code never mounts or waits for `ContainerHandle.lock`, since container root can block both.
+the same numbers. This code never mounts or waits for `InstanceHandle.lock`, since container root can block both.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,9 +14,9 @@ import trio
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.devices import unix
 from lxdnode.drivers.errors import DriverError
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.records import Devices
-from lxdnode.node.instances.running.attached_devices import AttachedDevice
-from lxdnode.node.instances.running.instance import RunningInstance
 
 logger = structlog.get_logger(__name__)
 _RETRY_INTERVAL = 5.0

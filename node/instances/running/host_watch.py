@@ -12,7 +12,7 @@ import trio
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux.inotify import DirectoryWatch
-from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.trio_util import run_until
 
 
@@ -25,7 +25,7 @@ class DeviceNodeWatcher:
         pools: Directory in which the storage pools are mounted.
     """
 
-    def __init__(self, live: Mapping[str, ContainerHandle], update: Callable[[str], object], pools: Path) -> None:
+    def __init__(self, live: Mapping[str, InstanceHandle], update: Callable[[str], object], pools: Path) -> None:
         self._pools = pools
         self._live = live
         self._update = update
@@ -35,7 +35,7 @@ class DeviceNodeWatcher:
         """Rebuild the watch list because the configured devices have changed."""
         self._changed.set()
 
-    def add(self, live: ContainerHandle) -> None:
+    def add(self, live: InstanceHandle) -> None:
         """Watch the device nodes of a container that has started or was reattached, if it uses any."""
         if _watched_paths(live, self._pools):
             self.refresh()
@@ -57,7 +57,7 @@ class DeviceNodeWatcher:
                 await run_until(watch.wait, self._changed.wait)
 
 
-def _watched_paths(live: ContainerHandle, pools: Path) -> set[Path]:
+def _watched_paths(live: InstanceHandle, pools: Path) -> set[Path]:
     """Return the device node paths that a container requests or still has, plus their symlink targets."""
     paths = {
         path for entry in live.desired_devices.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)

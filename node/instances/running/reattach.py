@@ -13,10 +13,10 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.driver import InstanceDriver
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.driver.interface import InstanceDriver
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, Expanded, expand, find_qualified
-from lxdnode.node.instances.running.handle import ContainerHandle
-from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
@@ -24,10 +24,10 @@ from lxdnode.node.store.tables import View
 logger = structlog.get_logger(__name__)
 
 
-class LiveContainers(Protocol):
+class LiveInstances(Protocol):
     """The `Runner` methods needed to resume supervising running containers after a daemon restart."""
 
-    def live(self, id: str) -> ContainerHandle | None: ...
+    def live(self, id: str) -> InstanceHandle | None: ...
     def state(self, id: str) -> str: ...
     async def unload_apparmor_profile(self, name: str) -> None: ...
 
@@ -39,7 +39,7 @@ class Reattacher:
         ran_before_ready: IDs of the containers that were running at any time before the daemon became ready.
     """
 
-    def __init__(self, node: Node, containers: LiveContainers, reports: StatusWriter, driver: InstanceDriver) -> None:
+    def __init__(self, node: Node, containers: LiveInstances, reports: StatusWriter, driver: InstanceDriver) -> None:
         self._node = node
         self._containers = containers
         self._reports = reports
@@ -64,7 +64,7 @@ class Reattacher:
             else:
                 yield expand(view, id), running
 
-    async def sync_state_later(self, id: str, live: ContainerHandle) -> None:
+    async def sync_state_later(self, id: str, live: InstanceHandle) -> None:
         """Wait for a reattached container's cgroups, then undo any leftover freeze and record its state."""
         await live.running.wait_for_cgroups()
         async with self._node.locks.hold(id, "take up"):

@@ -27,18 +27,18 @@ from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import unsupported_keys, volatile
-from lxdnode.node.instances.driver import InstanceDriver, StartSpec
-from lxdnode.node.instances.failover.lease import LeaseHolder
+from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths, listen, load_applied, save_applied
+from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.driver.interface import InstanceDriver, StartSpec
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running import start_settings
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
-from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
-from lxdnode.node.instances.running.handle import ContainerHandle, ContainerPaths, listen, load_applied, save_applied
 from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher
 from lxdnode.node.instances.running.idmap_shift import RootfsShifter, VolumeShifter
-from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.instances.running.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -49,7 +49,7 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
-ContainerCallback = Callable[[str, ContainerHandle], Awaitable[None]]
+InstanceCallback = Callable[[str, InstanceHandle], Awaitable[None]]
 """Callback that takes the ID and handle of a container that is running or has just exited."""
 _MAX_CONCURRENT_UPDATES, _SLOT_TIMEOUT = 4, 0.5
 """Maximum number of concurrent updates, and the seconds after which a slow update stops counting towards that limit."""
@@ -130,12 +130,12 @@ class Runner:
     """
 
     def __init__(
-        self, node: Node, storage: Storage, networks: Networks, driver: InstanceDriver, on_end: ContainerCallback
+        self, node: Node, storage: Storage, networks: Networks, driver: InstanceDriver, on_end: InstanceCallback
     ) -> None:
         self._node = node
         self._storage = storage
         self.driver = driver
-        self._live: dict[str, ContainerHandle] = {}
+        self._live: dict[str, InstanceHandle] = {}
         self.apparmor = AppArmor(node.directory)
         self._networks = networks
         self._on_end = on_end
@@ -144,7 +144,7 @@ class Runner:
         self.checkpoints = driver.checkpoints
         self.rootfs_shifter = RootfsShifter(node, storage)
         self.volume_shifter = VolumeShifter(node, storage, self._attached_device_configs)
-        self._devlxd_handler: ContainerCallback
+        self._devlxd_handler: InstanceCallback
         self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
         """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
         self.reports = StatusWriter(node, self.state)
@@ -162,7 +162,7 @@ class Runner:
         self.lease = LeaseHolder(node, self._cgroup_of)
 
     async def run(
-        self, devlxd_handler: ContainerCallback, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, devlxd_handler: InstanceCallback, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Run the instance driver and supervise containers until cancelled. The containers keep running afterwards.
 
@@ -205,11 +205,11 @@ class Runner:
             self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
         )
 
-    def live(self, id: str) -> ContainerHandle | None:
+    def live(self, id: str) -> InstanceHandle | None:
         """Return the handle of a running container, or None if it is not running."""
         return self._live.get(id)
 
-    def all(self) -> dict[str, ContainerHandle]:
+    def all(self) -> dict[str, InstanceHandle]:
         """Return the handles of all running containers, by ID."""
         return dict(self._live)
 
@@ -233,9 +233,9 @@ class Runner:
         live = self._live.get(instance.id)  # An adopted container has the cgroup of its former record.
         return (live and live.running.groups.name) or self.driver.cgroup_name(instance.id, instance.qualified_name)
 
-    def paths(self, name: str) -> ContainerPaths:
+    def paths(self, name: str) -> InstancePaths:
         """Return the paths of a container's logs and runtime files."""
-        return ContainerPaths(self._node.directory, name)
+        return InstancePaths(self._node.directory, name)
 
     async def unload_apparmor_profile(self, name: str) -> None:
         """Unload the AppArmor profile of a stopped container. A failure is logged."""
@@ -245,7 +245,7 @@ class Runner:
             logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
 
     def remove_runtime_files(self, name: str) -> None:
-        """Remove a container's device directory, AppArmor profile and logs (see `ContainerPaths.remove`)."""
+        """Remove a container's device directory, AppArmor profile and logs (see `InstancePaths.remove`)."""
         self.paths(name).remove()
         self.apparmor.remove(name)
 
@@ -321,7 +321,7 @@ class Runner:
                 permit=permit,
             )
             running = await self.driver.start(instance, spec, undo)
-            live = ContainerHandle(running, instance, attached, listening)
+            live = InstanceHandle(running, instance, attached, listening)
             live.pausing = held
             undo.add(f"kill {instance.qualified_name}", live.abort)
             self._watch(id, live)
@@ -480,7 +480,7 @@ class Runner:
         if not live.held:
             await self.reports.report_host_names(instance, live.host_names)
 
-    async def _apply_apparmor_and_limits(self, instance: Expanded, live: ContainerHandle) -> None:
+    async def _apply_apparmor_and_limits(self, instance: Expanded, live: InstanceHandle) -> None:
         async with Rollback() as undo:
             if any(instance.config.get(key) != live.applied.get(key) for key in start_settings.APPARMOR_KEYS):
                 before = start_settings.confinement(instance.qualified_name, live.applied)
@@ -507,7 +507,7 @@ class Runner:
         else:
             self._deferred_tasks.append(partial(work, *arguments))
 
-    def _watch(self, id: str, live: ContainerHandle) -> None:
+    def _watch(self, id: str, live: InstanceHandle) -> None:
         self._live[id] = live
         self.reattacher.mark_running(id)
         self._device_watcher.add(live)
@@ -517,11 +517,11 @@ class Runner:
         self._nursery.start_soon(self._serve, id, live)
         self._nursery.start_soon(self._wait_for_exit, id, live)
 
-    async def _serve(self, id: str, live: ContainerHandle) -> None:
+    async def _serve(self, id: str, live: InstanceHandle) -> None:
         """Serve the devlxd API for a container."""
         await live.serve_devlxd(self.paths(live.running.name).devlxd, partial(self._devlxd_handler, id, live))
 
-    async def _wait_for_exit(self, id: str, live: ContainerHandle) -> None:
+    async def _wait_for_exit(self, id: str, live: InstanceHandle) -> None:
         """Wait for a container to exit and clean up. Call the exit handler unless an operation handles the exit."""
         current_requestor.set("")  # Do not attribute the exit to the requestor of the start.
         try:
@@ -538,7 +538,7 @@ class Runner:
         if not live.busy:
             await self._on_end(id, live)
 
-    async def _clean(self, live: ContainerHandle) -> None:
+    async def _clean(self, live: InstanceHandle) -> None:
         try:
             await self.driver.devices.post_stop(live)
         except Exception as error:  # The container has exited regardless. Never crash the daemon.
@@ -597,7 +597,7 @@ class Runner:
         If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
         """
         id, paths = instance.id, self.paths(instance.qualified_name)
-        live = ContainerHandle(running, instance, load_attached_devices(paths.attached_devices), None)
+        live = InstanceHandle(running, instance, load_attached_devices(paths.attached_devices), None)
         if (saved := load_applied(paths.applied)) is not None:
             live.applied, live.desired_devices = saved.config, saved.devices
         self._watch(id, live)

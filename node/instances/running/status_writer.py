@@ -18,8 +18,8 @@ from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import volatile
+from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import CONTAINERS, READY_KEY, STOPPED, Expanded, expand
-from lxdnode.node.instances.running.handle import ContainerPaths
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -253,8 +253,8 @@ class StatusWriter:
             self._nursery.start_soon(self._retry, id)
         self._pending[id] = report
 
-    def _paths(self, id: str) -> ContainerPaths:
-        return ContainerPaths(self._node.directory, self.name(id))
+    def _paths(self, id: str) -> InstancePaths:
+        return InstancePaths(self._node.directory, self.name(id))
 
     async def _commit(self, id: str, report: StatusReport) -> None:
         def write(tx: Tx) -> None:

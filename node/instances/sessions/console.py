@@ -15,8 +15,8 @@ from lxdnode.node.http.operation_websockets import (
     receive_into,
     send_from,
 )
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.operations.operations import Operation
 
@@ -33,7 +33,7 @@ class ConsoleSession:
             raise Invalid("Instance is not running")
         if live.is_frozen:
             raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
-        self._live: ContainerHandle = live
+        self._live: InstanceHandle = live
         self.sockets = OperationWebsockets(("0", CONTROL))
 
     async def run(self, _operation: Operation) -> None:

@@ -32,7 +32,7 @@ from lxdnode.node.http.operation_websockets import (
     receive_into,
     send_from,
 )
-from lxdnode.node.instances.driver import Command, ExecSpec
+from lxdnode.node.instances.driver.interface import Command, ExecSpec
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.start_settings import environment

@@ -17,14 +17,14 @@ from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SNAPSHOTS, SnapshotIntent, readable
 from lxdnode.node.instances.lifecycle import SCHEDULED, Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, Container, expand
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.instances.root_volume import root_volume
-from lxdnode.node.instances.running.handle import ContainerHandle
-from lxdnode.node.instances.snapshots import db as snapshot_db
-from lxdnode.node.instances.snapshots.freeze import freezer_for
+from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
@@ -122,7 +122,7 @@ class Snapshots:
         except ValueError as error:
             raise NodeError(str(error)) from None
 
-    def _check_can_checkpoint(self, container: str) -> ContainerHandle:
+    def _check_can_checkpoint(self, container: str) -> InstanceHandle:
         live = self._containers.runner.live(container)
         if live is None:
             raise NodeError("Unable to create a stateful snapshot. The instance isn't running")
@@ -230,7 +230,7 @@ class Snapshots:
             await self._clear_intent(id)
         await self._containers.held_allocations.release(container)
 
-    def _snapshots_destroyed_by_restore(self, container: str, owner: Container, id: str) -> dict[str, str]:
+    def _snapshots_destroyed_by_restore(self, container: str, owner: Instance, id: str) -> dict[str, str]:
         """Return the names, by ID, of the newer snapshots that restoring a snapshot would destroy.
 
         Raises:
@@ -330,7 +330,7 @@ class Snapshots:
             lambda tx: snapshot_db.delete_record(tx, container, id), "delete record of snapshot"
         )
 
-    def _get_container(self, container: str) -> Container:
+    def _get_container(self, container: str) -> Instance:
         record = self._node.store.view().get(CONTAINERS, container)
         if record is None:
             raise NotFound

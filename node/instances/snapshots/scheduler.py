@@ -17,7 +17,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
-from lxdnode.node.instances.backups import db as backup_db
+from lxdnode.node.instances import backup_db, snapshot_db
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.lifecycle import SCHEDULED
 from lxdnode.node.instances.records import (
@@ -27,7 +27,7 @@ from lxdnode.node.instances.records import (
     STATUS,
     STOPPED,
     Backup,
-    ChangedContainers,
+    ChangedInstances,
     Expanded,
     ScheduleCursor,
     Snapshot,
@@ -35,7 +35,6 @@ from lxdnode.node.instances.records import (
     local_containers,
     pause_between_scans,
 )
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions
@@ -73,7 +72,7 @@ class Scheduler:
         self._spawn = spawn
         self._wake = trio.Event()
         self._active: set[tuple[Job, str]] = set()
-        self._changed = ChangedContainers(PROJECTS.name)
+        self._changed = ChangedInstances(PROJECTS.name)
         self._timed: set[str] = set()
         """IDs of the local containers with a schedule or an expiry date. Others are read only when they change."""
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_JOBS)

@@ -24,7 +24,7 @@ class ContainerDatabase(FakeDatabase):
         self.transact(_make_pools)
 
     def create(self, id: str, name: str = "", **fields: object) -> None:
-        wanted = instance_db.ContainerSpec(name=name or id, **fields)  # type: ignore[arg-type]
+        wanted = instance_db.InstanceSpec(name=name or id, **fields)  # type: ignore[arg-type]
         self.transact(lambda draft: instance_db.reserve(draft, id, wanted, HOST, "op"))
         self.transact(lambda draft: instance_db.mark_created(draft, id))
 

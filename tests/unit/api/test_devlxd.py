@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 from lxdnode.api import devlxd
-from lxdnode.node.instances.records import CONTAINERS, RUNNING, Container
-from lxdnode.node.instances.running.handle import DevlxdEvents, listen
+from lxdnode.node.instances.driver.handle import DevlxdEvents, listen
+from lxdnode.node.instances.records import CONTAINERS, RUNNING, Instance
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from tests.harness.inprocess_api import ApiMember, single_member
 from tests.harness.task_steps import EMPTY_FRAME_TAIL, UPGRADE_REQUEST, measure_steps
@@ -26,7 +26,7 @@ async def devlxd_connection(
 ) -> AsyncIterator[trio.SocketStream]:
     """Connect to the /dev/lxd/sock of a container whose init is `pid`."""
     await site.node.store.transact(
-        lambda draft: draft.put(CONTAINERS, "id", Container(name="c", member=1)), requestor="test", request="TEST"
+        lambda draft: draft.put(CONTAINERS, "id", Instance(name="c", member=1)), requestor="test", request="TEST"
     )
     directory = site.node.directory / "devlxd"
     running = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))

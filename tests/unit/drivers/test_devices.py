@@ -17,7 +17,7 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux import limits
 from lxdnode.drivers.linux.cgroup import Layout, Setting
 from lxdnode.drivers.linux.limits import Rates
-from lxdnode.node.instances.running.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
 
 V1 = Layout({"blkio": Path("/sys/fs/cgroup/blkio"), "net_prio": Path("/sys/fs/cgroup/net_prio")}, None, frozenset())
 V2 = Layout({}, Path("/sys/fs/cgroup"), frozenset({"io"}))

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
-from lxdnode.node.instances.reconcile import ContainerReconciler
-from lxdnode.node.instances.records import CONTAINERS, KIND, Container
+from lxdnode.node.instances.reconcile import InstanceReconciler
+from lxdnode.node.instances.records import CONTAINERS, KIND, Instance
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.state import Locks
 from lxdnode.node.store.tables import Tx
@@ -31,10 +31,10 @@ class Host:
             active_containers=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], is_taken_over=_no
         )
         storage, containers = SimpleNamespace(shared=shared), SimpleNamespace(runner=runner, root_volumes=data)
-        self.changes = ContainerReconciler(cast(Any, node), cast(Any, storage), cast(Any, containers))
+        self.changes = InstanceReconciler(cast(Any, node), cast(Any, storage), cast(Any, containers))
 
     def _note(self, what: str) -> Any:
-        async def note(one: str | Container, *_: object) -> None:
+        async def note(one: str | Instance, *_: object) -> None:
             self.done.append((what, one if isinstance(one, str) else one.name))
 
         return note
@@ -45,7 +45,7 @@ class Host:
         def write(draft: Tx) -> None:
             if draft.find(KIND, "c") is None:
                 draft.register_name(KIND, "c", "id")
-            draft.put(CONTAINERS, "id", Container(name="c", member=member, pool="ceph"))
+            draft.put(CONTAINERS, "id", Instance(name="c", member=member, pool="ceph"))
 
         self.documents.transact(write)
 

@@ -8,8 +8,8 @@ import trio
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import RUNNING, STOPPED, expand
-from lxdnode.node.instances.running.handle import ContainerPaths
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.profiles import db as profile_db
@@ -31,7 +31,7 @@ def _make(draft: Tx) -> None:
     profile_db.create(draft, Profile(name="default", devices=ROOT))
     for name in ("again", "gone"):
         instance_db.reserve(
-            draft, name, instance_db.ContainerSpec(name=name), instance_db.Host(1, 7, Range(100_000, 65_536)), "op"
+            draft, name, instance_db.InstanceSpec(name=name), instance_db.Host(1, 7, Range(100_000, 65_536)), "op"
         )
         instance_db.mark_created(draft, name)
         instance_db.transition(draft, name, RUNNING)
@@ -62,7 +62,7 @@ async def test_running_container_is_not_reported_stopped(tmp_path: Path, nursery
 
 async def test_stop_on_full_disk_overrides_unreported_start(tmp_path: Path, nursery: trio.Nursery) -> None:
     """According to its record, the container went down with the host and would be autostarted."""
-    node, paths = await _node(tmp_path, nursery), ContainerPaths(tmp_path, "gone")
+    node, paths = await _node(tmp_path, nursery), InstancePaths(tmp_path, "gone")
     reports = StatusWriter(node, lambda _id: STOPPED)
     reports.start(nursery)
     await reports.report("gone", STOPPED, power="RUNNING")

@@ -158,16 +158,16 @@ def test_isolated_idmaps_are_disjoint_and_reused(world: ContainerDatabase) -> No
 
 def test_host_without_id_range_allows_only_privileged_containers(world: ContainerDatabase) -> None:
     bare = instance_db.Host(1, 7, None)
-    wanted = instance_db.ContainerSpec("c1")
+    wanted = instance_db.InstanceSpec("c1")
     with pytest.raises(NodeError, match="^LXD doesn't have a uid/gid allocation"):
         world.transact(lambda draft: instance_db.reserve(draft, "c1", wanted, bare, ""))
-    privileged = instance_db.ContainerSpec("c1", config={"security.privileged": "true"})
+    privileged = instance_db.InstanceSpec("c1", config={"security.privileged": "true"})
     world.transact(lambda draft: instance_db.reserve(draft, "c1", privileged, bare, ""))
     assert expand(world.view, "c1").status.volatile["volatile.idmap.next"] == "[]"
 
 
 def test_confirming_aborted_container_raises_not_found(world: ContainerDatabase) -> None:
-    world.transact(lambda draft: instance_db.reserve(draft, "c1", instance_db.ContainerSpec("c1"), HOST, "op"))
+    world.transact(lambda draft: instance_db.reserve(draft, "c1", instance_db.InstanceSpec("c1"), HOST, "op"))
     world.transact(lambda draft: instance_db.delete_records(draft, "c1"))
     with pytest.raises(NotFound):
         world.transact(lambda draft: instance_db.mark_created(draft, "c1"))
@@ -324,7 +324,7 @@ def test_update_rollback_does_not_undo_takeover(world: ContainerDatabase) -> Non
 
 def test_second_creation_is_told_that_the_first_is_running() -> None:
     database = ContainerDatabase()
-    database.transact(lambda tx: instance_db.reserve(tx, "first", instance_db.ContainerSpec("web"), HOST, "op"))
+    database.transact(lambda tx: instance_db.reserve(tx, "first", instance_db.InstanceSpec("web"), HOST, "op"))
     with pytest.raises(NodeError, match='Instance is busy running a "create" operation$'):
         database.create("second", "web")
     database.transact(lambda tx: instance_db.mark_created(tx, "first"))

@@ -9,7 +9,7 @@ import trio.testing
 
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.instances.running.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
 
 RULE = "c 10:237 rwm"

@@ -17,11 +17,12 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.failover import db, lease_db, status
-from lxdnode.node.instances.failover import lease as lease_module
-from lxdnode.node.instances.failover.lease import LeaseHolder
+from lxdnode.node.instances.availability import lease as lease_module
+from lxdnode.node.instances.availability import lease_db
+from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.availability.records import HANDOVERS, LEASES, SCHEMA_VERSION, Handover, Lease
+from lxdnode.node.instances.failover import db, status
 from lxdnode.node.instances.failover.monitor import ColdStart
-from lxdnode.node.instances.failover.records import HANDOVERS, LEASES, SCHEMA_VERSION, Handover, Lease
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
@@ -53,7 +54,7 @@ def populate(tx: Tx) -> None:
     tx.register_name(KIND, "default", "p1")
     profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
     for id in ("one", "two"):
-        instance_db.reserve(tx, id, instance_db.ContainerSpec(name=id), instance_db.Host(1, 7, Range(10**5, 65536)), "")
+        instance_db.reserve(tx, id, instance_db.InstanceSpec(name=id), instance_db.Host(1, 7, Range(10**5, 65536)), "")
         instance_db.mark_created(tx, id)
         configure(tx, id, {FAILOVER: "true"})
 

@@ -30,7 +30,7 @@ async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.
     tx.put(POOLS, "p", Pool(name="default", driver="dir"))
     tx.register_name(KIND, "default", "p")
     profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
-    instance_db.reserve(tx, "c", instance_db.ContainerSpec(name="c"), instance_db.Host(1, 7, Range(65536, 65536)), "op")
+    instance_db.reserve(tx, "c", instance_db.InstanceSpec(name="c"), instance_db.Host(1, 7, Range(65536, 65536)), "op")
     instance_db.mark_created(tx, "c")
     set_stopped_for(tx, "c", 1)
     node: Any = SimpleNamespace(

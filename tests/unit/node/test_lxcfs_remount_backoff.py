@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices.registry import LXCFS
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
-from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
 
 
 async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path, autojump_clock: MockClock) -> None:

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from lxdnode.api.instance_json import ContainerJsonCache, LiveState
+from lxdnode.api.instance_json import InstanceJsonCache, LiveState
 from lxdnode.api.responses import sync_list
 from lxdnode.node import trio_util
 from lxdnode.node.cluster_resources.records import MemberState
@@ -22,8 +22,8 @@ from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
     SNAPSHOTS,
-    ChangedContainers,
-    Container,
+    ChangedInstances,
+    Instance,
     Snapshot,
     expand,
     local_containers,
@@ -55,7 +55,7 @@ async def node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     def fill(tx: Tx) -> None:
         tx.put(PROFILES, "p", Profile(name="p", config={"limits.memory": "1kB"}))
         for id in IDS:
-            tx.put(CONTAINERS, id, Container(name=id, member=1, profiles=["p"]))
+            tx.put(CONTAINERS, id, Instance(name=id, member=1, profiles=["p"]))
             tx.register_name(KIND, id, id)
             tx.add_reference(PROFILES.reference("p"), CONTAINERS.reference(id))
 
@@ -68,7 +68,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """The IDs of the containers whose records have been read."""
     ids, decode = set[str](), CONTAINERS.decode
 
-    def counted(state: Any, group: str, name: str, document: Any) -> Container:
+    def counted(state: Any, group: str, name: str, document: Any) -> Instance:
         ids.add(name)
         return decode(state, group, name, document)
 
@@ -81,7 +81,7 @@ async def put(node: Any, table: Table[R], id: str, record: R, group: str = "") -
 
 
 async def test_simultaneous_lists_render_one_slice_per_pass_of_event_loop(node: Any) -> None:
-    cache, rendered, passes = ContainerJsonCache(), Counter[int](), 0
+    cache, rendered, passes = InstanceJsonCache(), Counter[int](), 0
 
     def more(id: str) -> dict[str, str]:
         if IDS.index(id) > SLICE_SIZE:  # Each list renders its first slice at once.
@@ -117,9 +117,9 @@ async def test_slow_items_shorten_a_slice(monkeypatch: pytest.MonkeyPatch) -> No
 
 async def test_local_containers_follow_changes_without_scan(node: Any, read: set[str]) -> None:
     assert local_containers(node.log).keys() == set(IDS)
-    await put(node, CONTAINERS, "c0", Container(name="c0", member=2))
-    await put(node, CONTAINERS, "c1", Container(name="renamed", member=1))
-    await put(node, CONTAINERS, "new", Container(name="new", member=1))
+    await put(node, CONTAINERS, "c0", Instance(name="c0", member=2))
+    await put(node, CONTAINERS, "c1", Instance(name="renamed", member=1))
+    await put(node, CONTAINERS, "new", Instance(name="new", member=1))
     await put(node, PROFILES, "p", Profile(name="p"))
     await node.store.transact(lambda tx: tx.delete(CONTAINERS, "c2"), requestor="test", request="delete")
     read.clear()
@@ -172,7 +172,7 @@ async def test_garbage_collector_does_not_scan_cached_records(node: Any) -> None
 
 
 async def test_interrupted_reader_gets_remaining_containers_again(node: Any) -> None:
-    changed = ChangedContainers()
+    changed = ChangedInstances()
     ids = changed.take(node.log, ["deleted"])
     handled, _interrupted = next(ids), next(ids)
     assert set(changed.take(node.log, ())) == {*IDS, "deleted"} - {handled}
@@ -183,7 +183,7 @@ async def test_interrupted_reader_gets_remaining_containers_again(node: Any) -> 
 async def test_placement_reads_only_changed_containers(node: Any, read: set[str]) -> None:
     usage = placement._Usage()
     usage.update(node.log)
-    await put(node, CONTAINERS, "c0", Container(name="c0", member=2))
+    await put(node, CONTAINERS, "c0", Instance(name="c0", member=2))
     await put(node, SNAPSHOTS, "s", Snapshot(name="s"), "c1")
     await node.store.transact(lambda tx: tx.delete(CONTAINERS, "c2"), requestor="test", request="delete")
     read.clear()
@@ -199,14 +199,14 @@ async def test_scheduler_reads_only_changed_containers_and_those_with_dates(node
     scheduler = Scheduler(node, UNUSED, UNUSED, UNUSED)
     await put(node, SNAPSHOTS, "s", Snapshot(name="s", expires_at=2e10), "c1")
     assert await scheduler._scan() == 2e10
-    await put(node, CONTAINERS, "c0", Container(name="c0", member=1))
+    await put(node, CONTAINERS, "c0", Instance(name="c0", member=1))
     read.clear()
     assert await scheduler._scan() == 2e10
     assert read == {"c0", "c1"}
 
 
 async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    await put(node, CONTAINERS, "c0", Container(name="c0", member=1, profiles=["p"], config={"limits.memory": "5kB"}))
+    await put(node, CONTAINERS, "c0", Instance(name="c0", member=1, profiles=["p"], config={"limits.memory": "5kB"}))
     calls, of_container = count(), limits.of_container
     monkeypatch.setattr(limits, "of_container", lambda instance: (next(calls), of_container(instance))[1])
     assert limits.usage(node.store.view(), "default")["limits.memory"] == (len(IDS) + 4) * 1000
@@ -220,7 +220,7 @@ async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypa
 async def test_profile_change_expands_one_of_alike_containers(
     node: Any, monkeypatch: pytest.MonkeyPatch, config: dict[str, str], devices: dict[str, Any], affected: list[str]
 ) -> None:
-    await put(node, CONTAINERS, "c0", Container(name="c0", member=1, profiles=["p"], config={"user.user-data": "own"}))
+    await put(node, CONTAINERS, "c0", Instance(name="c0", member=1, profiles=["p"], config={"user.user-data": "own"}))
     previous, calls = node.store.view().get(PROFILES, "p"), count()
     await put(node, PROFILES, "p", Profile(name="p", config=config, devices=devices))
     monkeypatch.setattr(cloud_init, "expand", lambda view, id: (next(calls), expand(view, id))[1])
@@ -255,7 +255,7 @@ async def test_burst_of_changes_rewrites_static_leases_once(
     nursery.start_soon(networks.sync_static_leases, node.log)
     await trio.testing.wait_all_tasks_blocked()
     for id in IDS[:5]:
-        await put(node, CONTAINERS, id, Container(name=id, member=1))
+        await put(node, CONTAINERS, id, Instance(name=id, member=1))
     may_finish.set()
     await trio.testing.wait_all_tasks_blocked()
     assert next(calls) == 2

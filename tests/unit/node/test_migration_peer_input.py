@@ -8,8 +8,8 @@ import trio.testing
 
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.migrations.sink import _snapshot_record
-from lxdnode.node.instances.records import CONTAINERS, Container
+from lxdnode.node.instances.migration_sink import _snapshot_record
+from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.migration.messages import Header, Snapshot, decode_subvolumes
 from lxdnode.node.migration.session import VolumeToSend, send
 from lxdnode.node.store.tables import Tx
@@ -42,7 +42,7 @@ async def test_source_times_out_on_silent_sink(
 @pytest.mark.parametrize("sent", [-(1 << 63), -62135596800, 0, 1 << 40, (1 << 63) - 1])
 def test_snapshot_with_any_timestamp_can_be_rendered(sent: int) -> None:
     tx = Tx(State())
-    tx.put(CONTAINERS, "id", Container(name="c", member=1))
+    tx.put(CONTAINERS, "id", Instance(name="c", member=1))
     record = _snapshot_record(tx, "default", Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
     assert 1970 <= render_snapshot(tx, "id", record).created_at.year <= 9999
 

@@ -10,7 +10,7 @@ import trio
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves.manager import Moves
-from lxdnode.node.instances.records import CONTAINERS, Container
+from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.state import Locks
 from lxdnode.node.store.store import Store
@@ -23,7 +23,7 @@ from tests.harness.raft.transactions import member_put
 async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path, nursery: trio.Nursery) -> None:
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
-    store, abandoned = Store(log, 1), Container(name="c", member=2, pool="ceph")
+    store, abandoned = Store(log, 1), Instance(name="c", member=2, pool="ceph")
     await store.transact(lambda draft: draft.put(CONTAINERS, "id", abandoned), requestor="test", request="create")
     node: Any = SimpleNamespace(
         store=store, member=1, local_state=LocalState(tmp_path), locks=Locks(), directory=tmp_path

@@ -16,7 +16,7 @@ from lxdnode.drivers.linux import timeouts
 from lxdnode.drivers.lxc import containers
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
-from lxdnode.node.instances.records import Container
+from lxdnode.node.instances.records import Instance
 from lxdnode.node.instances.running import address_conflicts
 from lxdnode.node.instances.running.limits import CgroupLimits
 from lxdnode.node.members import peers
@@ -36,7 +36,7 @@ async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, flo
     # The virtual clock would jump past every deadline while a real thread reads the interface names.
     monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(return_value={}))
     node = Mock(member=1, **{"members.reachable.return_value": {1}})
-    records = {id: Container(name=id, member=1) for id in seconds}
+    records = {id: Instance(name=id, member=1) for id in seconds}
     runner = Mock(live=lambda _id: None, wait_until_discovered=trio.lowlevel.checkpoint)
     return set((await states.states_by_member(node, runner, Mock(), records))[1])
 

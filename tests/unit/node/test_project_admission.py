@@ -70,9 +70,7 @@ class Database(ContainerDatabase):
 
 
 def creation(name: str, project: str = "p", **fields: Any) -> Callable[[Tx], object]:
-    return lambda tx: instance_db.reserve(
-        tx, name, instance_db.ContainerSpec(name, project=project, **fields), HOST, ""
-    )
+    return lambda tx: instance_db.reserve(tx, name, instance_db.InstanceSpec(name, project=project, **fields), HOST, "")
 
 
 def test_every_container_key_is_declared() -> None:

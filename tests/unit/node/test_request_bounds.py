@@ -13,15 +13,15 @@ import yaml
 
 from lxdnode.api.request import MAX_JSON_VALUES, decode
 from lxdnode.api.responses import WithList, sync_list
-from lxdnode.api.types.instances import ContainersPost
+from lxdnode.api.types.instances import InstancesPost
 from lxdnode.drivers.cpu_work import Origin, compute, origin
 from lxdnode.drivers.devices.nic.keys import parse_vlans
 from lxdnode.drivers.devices.proxy import device as proxy
 from lxdnode.drivers.images.metadata import dump_yaml
 from lxdnode.drivers.storage.snapshot_keys import check_pattern
 from lxdnode.node.errors import Invalid, TooLarge
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import Snapshot, expand
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -43,13 +43,13 @@ def set_default_nics(db: ContainerDatabase, count: int) -> None:
 @pytest.mark.parametrize("item", [0, {}, "\\", '"'])
 async def test_json_with_too_many_values_is_refused(item: object) -> None:
     with pytest.raises(TooLarge, match=NOT_DECODED):
-        await decode(json.dumps({"unknown": [item] * MAX_JSON_VALUES}).encode(), ContainersPost)
+        await decode(json.dumps({"unknown": [item] * MAX_JSON_VALUES}).encode(), InstancesPost)
 
 
 async def test_punctuation_in_strings_does_not_count_as_values() -> None:
     text = '\\",[{' * MAX_JSON_VALUES
-    body = await decode(json.dumps({"description": text, "name": None, "profiles": [None]}).encode(), ContainersPost)
-    assert body == ContainersPost(description=text, profiles=[""])
+    body = await decode(json.dumps({"description": text, "name": None, "profiles": [None]}).encode(), InstancesPost)
+    assert body == InstancesPost(description=text, profiles=[""])
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.network.dnsmasq import StaticLease
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Container, Expanded, Status, expand
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, Instance, Status, expand
 from lxdnode.node.networks import used_by
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.store import Store
@@ -25,7 +25,7 @@ async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Stor
     store = Store(log, 1)
     await put(store, PROFILES, "p", on("br0"))
     for name in names:
-        await put(store, CONTAINERS, name, Container(name=name, member=1, pool="default", profiles=["p"]))
+        await put(store, CONTAINERS, name, Instance(name=name, member=1, pool="default", profiles=["p"]))
         await put(store, REFS, CONTAINERS.reference(name), Marker(), PROFILES.reference("p"))
         await put(store, STATUS, name, with_address(f"00:16:3e:00:00:0{name}"))
     return store

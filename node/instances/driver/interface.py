@@ -17,11 +17,11 @@ from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.drivers.linux.idmap import IdMap
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.attached_devices import AttachedDevice
 from lxdnode.node.instances.running.device_cgroup import DeviceRuleWriter
-from lxdnode.node.instances.running.handle import ContainerHandle
-from lxdnode.node.instances.running.instance import RunningInstance
 
 ShiftVolumes = Callable[[str, Iterable[Mapping[str, str]], IdMap], AbstractAsyncContextManager[None]]
 """Shifts the custom volumes of the given devices to an instance's ID map while they are being attached."""
@@ -99,19 +99,19 @@ class DeviceDriver(Protocol):
     def prepare(self, instance: Expanded) -> dict[str, AttachedDevice]:
         """Create the host-side resources for the devices of an instance that is about to start. This call blocks."""
 
-    async def post_start(self, instance: Expanded, live: ContainerHandle) -> None:
+    async def post_start(self, instance: Expanded, live: InstanceHandle) -> None:
         """Finish the device setup that needs a running instance."""
 
-    async def reattach(self, live: ContainerHandle) -> None:
+    async def reattach(self, live: InstanceHandle) -> None:
         """Resume supervising the devices of an instance that a previous daemon process started."""
 
-    async def reconcile(self, instance: Expanded, live: ContainerHandle) -> None:
+    async def reconcile(self, instance: Expanded, live: InstanceHandle) -> None:
         """Attach, detach and update devices so that a running instance matches its configuration."""
 
-    async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
+    async def detach_unconfigured(self, instance: Expanded, live: InstanceHandle) -> None:
         """After a failed update, detach the devices that are no longer configured, as far as possible."""
 
-    async def post_stop(self, live: ContainerHandle) -> None:
+    async def post_stop(self, live: InstanceHandle) -> None:
         """Clean up the devices of an instance that has exited."""
 
     def clean(self, name: str) -> None:
@@ -137,7 +137,7 @@ class CheckpointDriver(Protocol):
     async def can_predump(self, config: Mapping[str, str]) -> bool:
         """Return whether an instance's configuration asks for memory pre-dumps, and the host supports them."""
 
-    async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
+    async def predump(self, id: str, live: InstanceHandle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump a running instance's memory in rounds before its final checkpoint.
 
         Returns:
@@ -145,7 +145,7 @@ class CheckpointDriver(Protocol):
         """
 
     def checkpointed(
-        self, id: str, live: ContainerHandle, *, stop: bool, predumps: Sequence[int] = (), directory: Path | None = None
+        self, id: str, live: InstanceHandle, *, stop: bool, predumps: Sequence[int] = (), directory: Path | None = None
     ) -> AbstractAsyncContextManager[None]:
         """Checkpoint an instance and keep it frozen for the duration of the `async with` block.
 
@@ -211,7 +211,7 @@ class InstanceDriver(DeviceRuleWriter, Protocol):
     ) -> None:
         """Run the driver's helper processes and tasks until cancelled. Instances keep running afterwards."""
 
-    async def maintain(self, live: Mapping[str, ContainerHandle]) -> None:
+    async def maintain(self, live: Mapping[str, InstanceHandle]) -> None:
         """Keep the host services that the driver provides to the running instances working, until cancelled."""
 
     async def validate(self, config: Mapping[str, str]) -> None:

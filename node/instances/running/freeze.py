@@ -11,10 +11,10 @@ from dataclasses import dataclass
 import trio
 
 from lxdnode.drivers.storage.base import Freezer
-from lxdnode.node.instances.running.handle import ContainerHandle
+from lxdnode.node.instances.driver.handle import InstanceHandle
 
 
-def freezer_for(live: ContainerHandle | None) -> Freezer | None:
+def freezer_for(live: InstanceHandle | None) -> Freezer | None:
     """Return a context manager factory that freezes a container, or None if it is stopped or already frozen.
 
     The caller must hold the container's lock, so that only one freeze is active at a time.
@@ -24,7 +24,7 @@ def freezer_for(live: ContainerHandle | None) -> Freezer | None:
 
 @dataclass(frozen=True)
 class _Freezer:
-    live: ContainerHandle
+    live: InstanceHandle
 
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[None]:

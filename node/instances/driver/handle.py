@@ -25,10 +25,10 @@ from lxdnode.drivers.linux import scm_rights
 from lxdnode.drivers.linux.blocking_io import open_files, run_blocking
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.linux.procfs import open_namespace
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
+from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.records import Devices, Expanded
-from lxdnode.node.instances.running.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
-from lxdnode.node.instances.running.instance import RunningInstance
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
@@ -41,7 +41,7 @@ _MAX_QUEUED_EVENTS = 64
 """
 
 
-class ContainerPaths:
+class InstancePaths:
     """Paths of one container's logs and runtime files under the member's state directory."""
 
     def __init__(self, directory: Path, name: str) -> None:
@@ -108,7 +108,7 @@ class ContainerPaths:
         """Remove the logs under this container name, so that a new container does not show its predecessor's output."""
         shutil.rmtree(self.logs, ignore_errors=True)
 
-    def rename(self, new: "ContainerPaths") -> None:
+    def rename(self, new: "InstancePaths") -> None:
         """Move the container's logs to a new name, and remove the old device directory."""
         if self.logs.exists():
             new.remove_logs()
@@ -186,7 +186,7 @@ class AppliedConfig(msgspec.Struct, frozen=True):
     devices: Devices
 
 
-class ContainerHandle:
+class InstanceHandle:
     """Handle and runtime state of a running container.
 
     Attributes:
@@ -303,7 +303,7 @@ class ContainerHandle:
             self.network = None
 
 
-def save_applied(file: Path, live: ContainerHandle) -> None:
+def save_applied(file: Path, live: InstanceHandle) -> None:
     """Save a running container's applied configuration for the next daemon process.
 
     The database may change before that process starts. The file is readable only by root, because keys may hold

@@ -10,8 +10,8 @@ from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import placement
-from lxdnode.node.instances.failover.records import SCHEMA_VERSION
-from lxdnode.node.instances.records import CONTAINERS, Container, Expanded, expand
+from lxdnode.node.instances.availability.records import SCHEMA_VERSION
+from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.records import find_bridge
@@ -27,7 +27,7 @@ from lxdnode.node.store.tables import Tx, View
 _MIN_VOTERS = 3
 
 
-def is_requested(view: View, container: Container) -> bool:
+def is_requested(view: View, container: Instance) -> bool:
     """Return whether a container's expanded configuration asks for failover. This is cheaper than expanding it."""
     profiles = (view.get(PROFILES, id) for id in reversed(container.profiles))
     configs = (container.config, *(profile.config for profile in profiles if profile))
@@ -228,7 +228,7 @@ def check_transaction(tx: Tx) -> None:
             _check_volumes_unprotected(view, new)
 
 
-def _may_have_volumes(view: View, container: Container) -> bool:
+def _may_have_volumes(view: View, container: Instance) -> bool:
     profiles = (profile for id in container.profiles if (profile := view.get(PROFILES, id)))
     device_sets = (container.devices, *(profile.devices for profile in profiles))
     devices = (device for device_set in device_sets for device in device_set.values())

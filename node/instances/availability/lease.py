@@ -16,10 +16,10 @@ from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.fence.process import now
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
-from lxdnode.node.instances.failover import lease_db, policy
-from lxdnode.node.instances.failover.records import LEASES, Lease, pending_handover
+from lxdnode.node.instances.availability import lease_db, policy
+from lxdnode.node.instances.availability.records import LEASES, Lease, pending_handover
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
-from lxdnode.node.instances.running.handle import ContainerHandle
 from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -129,7 +129,7 @@ class LeaseHolder:
         handover = pending_handover(self._node.store.view(), id)
         return handover is not None and handover.source == self._node.member
 
-    async def kill(self, instance: Expanded, live: ContainerHandle | None) -> None:
+    async def kill(self, instance: Expanded, live: InstanceHandle | None) -> None:
         """Fence one container, and any start of it that is in progress. Raises DriverError or OSError."""
         grace = _KILL_GRACE + await self._start_fence()
         self.fence.kill(instance.id, self._cgroup_of(instance))

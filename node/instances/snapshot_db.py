@@ -16,9 +16,9 @@ from lxdnode.node.instances.records import (
     CONTAINERS,
     SNAPSHOTS,
     STATUS,
-    Container,
     Devices,
     Expanded,
+    Instance,
     Snapshot,
     Status,
     check_created,
@@ -58,7 +58,7 @@ def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
     raise NotFound(f'Failed to fetch snapshot "{name}"{place}: InstanceSnapshot not found')
 
 
-def unfinished(view: View, member: int) -> Iterator[tuple[str, Container, str, Snapshot]]:
+def unfinished(view: View, member: int) -> Iterator[tuple[str, Instance, str, Snapshot]]:
     """Yield (container ID, container, snapshot ID, snapshot) for a member's snapshots being created or deleted."""
     for container_id in sorted(view.state.groups(SNAPSHOTS.name)):
         container = view.get(CONTAINERS, container_id)
@@ -126,7 +126,7 @@ def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = Fals
     _put_new(tx, container, id, owner, snapshot)
 
 
-def _put_new(tx: Tx, container: str, id: str, owner: Container, snapshot: Snapshot) -> None:
+def _put_new(tx: Tx, container: str, id: str, owner: Instance, snapshot: Snapshot) -> None:
     full = f"{owner.name}/{snapshot.name}"
     try:
         tx.register_name(KIND, full, id, project=owner.project)
@@ -269,14 +269,14 @@ def batched_deletions(view: View, container: str, last: Callable[[Tx], None]) ->
     yield last
 
 
-def rename_parent(tx: Tx, container: str, old: Container, new: Container) -> None:
+def rename_parent(tx: Tx, container: str, old: Instance, new: Instance) -> None:
     """Update the full names of a container's snapshots after the container is renamed."""
     for id, snapshot in list(tx.all(SNAPSHOTS, container)):
         tx.release_name(KIND, f"{old.name}/{snapshot.name}", old.project)
         tx.register_name(KIND, f"{new.name}/{snapshot.name}", id, project=new.project)
 
 
-def _parent_container(tx: Tx, container: str) -> Container:
+def _parent_container(tx: Tx, container: str) -> Instance:
     owner = tx.get(CONTAINERS, container)
     if owner is None:
         raise NotFound

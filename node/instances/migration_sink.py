@@ -14,10 +14,10 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.driver import CheckpointDriver
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.driver.handle import InstancePaths
+from lxdnode.node.instances.driver.interface import CheckpointDriver
 from lxdnode.node.instances.records import Snapshot, expand
-from lxdnode.node.instances.running.handle import ContainerPaths
-from lxdnode.node.instances.snapshots import db as snapshot_db
 from lxdnode.node.instances.validation import profile_ids
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
@@ -34,7 +34,7 @@ _MAX_TIMESTAMP = 253402300799
 """Unix timestamp of the last second of the year 9999."""
 
 
-class ContainerSink:
+class InstanceSink:
     """Receives a container's volumes and metadata from a migration source.
 
     Args:
@@ -144,7 +144,7 @@ class ContainerSink:
             )
         await storage.fill_container(pool, name, partial(sink.receive_files, name=name), size)
         path = storage.container_path(pool, name)
-        incoming = ContainerPaths(self._node.directory, name).devices / "coming"
+        incoming = InstancePaths(self._node.directory, name).devices / "coming"
         if self.is_live:
             incoming.mkdir(mode=0o700, parents=True)
             await sink.receive_files(incoming, f"{name} (processes)", CRIU_SOCKET)

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from lxdnode.node.instances.failover.records import LEASES, Lease
+from lxdnode.node.instances.availability.records import LEASES, Lease
 from lxdnode.node.store.tables import Tx, View
 
 _CLOCK_DRIFT = 1.02

@@ -1,0 +1,1 @@
+"""What every start and update must know about failover: the policy, its records and the lease."""
