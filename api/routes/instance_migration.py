@@ -155,11 +155,12 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
     # Dry run: LXD reports these errors in the response.
     await request.node.store.dry_run_pure(lambda tx: instance_db.reserve(tx, new_id(), wanted, own.lifecycle.host, ""))
     receive, requestor = own.migrations.receive, request.caller.author
+    is_admin = request.caller.is_admin
     reserved = trio.Event()
 
     async def work(operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
         try:
-            await receive(wanted, sockets, operation.id, requestor, report, reserved.set, live, stored)
+            await receive(wanted, sockets, operation.id, requestor, report, reserved.set, live, stored, is_admin)
         finally:
             reserved.set()
 

@@ -56,16 +56,14 @@ async def send_files(request: ApiRequest) -> None:
 async def send_volumes(request: ApiRequest) -> Response:
     """Stream the volumes of a moving container and its snapshots from a btrfs or ZFS pool.
 
-    `move` identifies this move, and `last` an earlier one whose data the caller has cached. `nested=1` means that the
-    caller accepts nested btrfs subvolumes.
+    `move` identifies this move, and `last` an earlier one whose data the caller has cached.
     """
     if request.caller.member is None:
         raise Forbidden()
     move, last = request.query.get("move", ""), request.query.get("last", "")
     if not re.fullmatch("[0-9a-f]{0,64}", move + last):
         raise Invalid('The move IDs in "move" and "last" must each have 32 hexadecimal digits')
-    nested = request.query.get("nested") == "1"
-    return raw(request.services.containers.moves.stream_optimized(request.arguments["id"], move, last, nested))
+    return raw(request.services.containers.moves.stream_optimized(request.arguments["id"], move, last))
 
 
 @blueprint.api_route("POST", "/internal/volumes/<id>/release", permission=Permission.ADMIN, long_running=True)

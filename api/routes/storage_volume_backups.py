@@ -18,6 +18,7 @@ from lxdnode.api.types.backups import BackupPost
 from lxdnode.api.types.storage import VolumeBackup, VolumeBackupsPost
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.db import check_compressor
+from lxdnode.node.instances.backups import signing
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import VOLUMES_FEATURE, with_project
 from lxdnode.node.storage import volume_backups_db
@@ -47,7 +48,7 @@ async def list_volume_backups(request: ApiRequest) -> Response:
 
 @_route("POST", _ALL, permission=Permission.EDIT_VOLUMES, body=VolumeBackupsPost)
 async def create_volume_backup(request: ApiRequest) -> Response:
-    """Create a backup of a custom volume. It holds plain files even if `optimized_storage` is requested."""
+    """Create a backup of a custom volume. With `optimized_storage`, it holds the send streams of btrfs or ZFS."""
     view = await request.view()
     member, volume = _locate_volume(request, view)
     if member != request.node.member:
@@ -59,9 +60,15 @@ async def create_volume_backup(request: ApiRequest) -> Response:
     check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     expires_at = expiry_seconds(body.expires_at) if body.expires_at else 0.0
     backup = Record(
-        name=name, member=member, created_at=time.time(), expires_at=expires_at, volume_only=body.volume_only
+        name=name,
+        member=member,
+        created_at=time.time(),
+        expires_at=expires_at,
+        volume_only=body.volume_only,
+        optimized_storage=body.optimized_storage,
     )
-    create = partial(request.services.storage.backups.create, volume, backup, body.compression_algorithm)
+    key = await signing.ensure_key(request.node.store) if body.optimized_storage else b""
+    create = partial(request.services.storage.backups.create, volume, backup, body.compression_algorithm, key)
     return _start_operation(request, "Creating", name, create, deferred_cancel=True)
 
 
@@ -115,7 +122,7 @@ async def _find_local(request: ApiRequest) -> tuple[str, str]:
 
 def _render(backup: Record) -> VolumeBackup:
     created_at, expires_at = to_datetime(backup.created_at), to_datetime(backup.expires_at or ZERO_TIME)
-    return VolumeBackup(backup.name, created_at, expires_at, backup.volume_only, optimized_storage=False)
+    return VolumeBackup(backup.name, created_at, expires_at, backup.volume_only, backup.optimized_storage)
 
 
 def _start_operation(

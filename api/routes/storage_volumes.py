@@ -184,6 +184,7 @@ async def _import(request: ApiRequest) -> Response:
     if (member := await _choose_member(request, view)) != request.node.member:
         return forward(request, member)
     backups, project = request.services.storage.backups, request.project_for(VOLUMES_FEATURE)
+    is_trusted = request.caller.is_admin and request.node.settings.flag("backups.trusted")
     tarball = await importer.receive(
         request.services.containers.backups.directory,
         request.stream(),
@@ -192,13 +193,14 @@ async def _import(request: ApiRequest) -> Response:
     )
     async with Rollback() as undo:
         undo.add("remove the upload", tarball.discard)
-        tarball.check_unsigned()
         name = request.headers.get("x-lxd-name", "")
         target, index = await backups.prepare_import(tarball.path, pool, project, name, requestor)
 
     async def run(_operation: Operation) -> None:
         try:
-            await backups.restore(await tarball.decompress(), target, index)
+            plain = await tarball.decompress()
+            await importer.check_volume_streams(view, tarball, plain, is_trusted=is_trusted)
+            await backups.restore(plain, target, index)
         finally:
             tarball.discard()
 

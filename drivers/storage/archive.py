@@ -19,7 +19,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.drivers.linux import large_files
-from lxdnode.drivers.storage import block_volume_files, tar_transfer
+from lxdnode.drivers.storage import tar_transfer
 
 Count = Callable[[int], None]
 """Called with the size of each decompressed block before it is written. It raises to refuse the block."""
@@ -81,16 +81,13 @@ async def pack_volume(
     """Write a backup tarball of a custom volume and its snapshots. Files may change meanwhile.
 
     Args:
-        volumes: Paths of the snapshots by name, and of the volume under "".
+        volumes: Paths of the snapshots by name, and of the volume under "". With `is_block`, those of their disks.
         index: Contents of `index.yaml`.
 
     Raises:
         DriverError: Packing failed. A partial `target` may remain.
     """
-    members = {
-        volume_member(name) + (".img" if is_block else ""): path / block_volume_files.FILE if is_block else path
-        for name, path in volumes.items()
-    }
+    members = {volume_member(name) + (".img" if is_block else ""): path for name, path in volumes.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
         _write_files(Path(scratch), {INDEX: index})
         options = ("--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES, *_LITERAL_NAMES)

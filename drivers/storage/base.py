@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePath
-from typing import ClassVar, Protocol, Self
+from typing import ClassVar, Literal, Protocol, Self
 
 import trio
 
@@ -24,6 +24,9 @@ POOLS = "storage-pools"
 """Subdirectory of the state directory in which pools are mounted by name."""
 FILES = "disks"
 """Subdirectory of the state directory that holds the loop files of pools."""
+NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
+ContentType = Literal["filesystem", "block"]
+"""What a volume holds: files, or one disk. This is independent of its `Kind`."""
 
 
 def loop_file_path(state: Path, pool: str) -> Path:
@@ -66,6 +69,11 @@ class Volume:
     kind: Kind
     name: str
     config: Mapping[str, str] = field(default_factory=dict, compare=False)
+    content_type: ContentType = field(default="filesystem", compare=False)
+
+    @property
+    def is_block(self) -> bool:
+        return self.content_type == "block"
 
     @property
     def path(self) -> PurePath:
@@ -117,14 +125,15 @@ class Capabilities:
         quotas: Volumes can have a size limit.
         optimized_images: Containers are cloned from an image volume instead of unpacking the image each time.
         restore_deletes_newer: Restoring a snapshot deletes newer ones, which `zfs.remove_snapshots` must allow.
-        subvolumes: Volumes are btrfs subvolumes. Backups and migrations can use send streams, and moves cache a parent
-            snapshot.
+        subvolumes: Volumes are btrfs subvolumes, which can have nested ones.
+        quota_excludes_image: The data that a clone shares with an image volume does not count towards its quota.
     """
 
     quotas: bool = False
     optimized_images: bool = False
     restore_deletes_newer: bool = False
     subvolumes: bool = False
+    quota_excludes_image: bool = False
 
 
 @dataclass(frozen=True)
@@ -161,6 +170,11 @@ class Driver(ABC):
     """Whether all members see the same volumes. One member then creates and deletes the pool, and each volume is active
     on one member at a time.
     """
+    clones_volumes: ClassVar[bool] = True
+    """Whether a copy within the pool is made without copying each file."""
+    content_types: ClassVar[tuple[ContentType, ...]] = ("filesystem",)
+    stream_format: ClassVar[str] = ""
+    """The key in `registry.STREAM_FORMATS` of the format for optimized backups and migrations, or ""."""
 
     def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
         self.pool = pool
@@ -207,6 +221,28 @@ class Driver(ABC):
         Concurrent uses of the same snapshot or image may be serialized.
         """
         yield self.path(volume)
+
+    def disk(self, volume: Volume) -> AbstractAsyncContextManager[Path]:
+        """Yield the path of a block volume's disk, which exists after `grow_disk` or `write_disk`."""
+        raise self._no_block_volumes()
+
+    async def disk_size(self, volume: Volume) -> int:
+        """Return the size in bytes of a block volume's disk. Anything else in its place is an error."""
+        raise self._no_block_volumes()
+
+    async def grow_disk(self, volume: Volume) -> None:
+        """Create or extend a block volume's disk to its configured size. It is never shrunk, which could lose data."""
+        raise self._no_block_volumes()
+
+    async def write_disk(self, volume: Volume, chunks: AsyncIterator[bytes]) -> None:
+        """Replace the contents of a block volume's disk, up to its configured size. The caller must sync the volume.
+
+        Unchanged blocks stay shared with snapshots.
+        """
+        raise self._no_block_volumes()
+
+    def _no_block_volumes(self) -> DriverError:
+        return DriverError(f'Storage pool "{self.pool}" does not support block volumes')
 
     async def activate(self, volume: Volume) -> None:  # noqa: B027  # Most drivers need nothing.
         """Activate a volume if possible, for example before its container starts.
@@ -300,6 +336,17 @@ class Driver(ABC):
         writable = mountinfo.writability()
         path = self.mount_point.resolve()
         return not next((writable[str(point)] for point in (path, *path.parents) if str(point) in writable), True)
+
+    async def delete_leftovers(self) -> None:  # noqa: B027  # Most drivers do this when the pool is mounted.
+        """Delete the temporary data of transfers that a daemon crash has interrupted."""
+
+    async def applied_sizes(self) -> dict[Volume, int] | None:
+        """Return the quota in bytes of each volume that is known to have one, or None if a crash cannot lift quotas."""
+        return None
+
+    async def repair_quota(self, volume: Volume, size: int) -> None:
+        """Like `set_quota`, but accept a volume that already uses more, which then cannot grow."""
+        await self.set_quota(volume, size)
 
     async def reenable_quotas(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
         """Re-enable volume quotas that the kernel has dropped, or could not enforce in full. Called periodically."""
@@ -398,6 +445,14 @@ class Driver(ABC):
 
         Unlike `usage`, this waits for the accounting of recent writes. It is False in a pool without quotas.
         """
+
+
+class StreamEndpoint(Protocol):
+    """Sends or receives volumes as native streams between members. See `StreamingDriver`."""
+
+    def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]: ...
+
+    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None: ...
 
 
 class StreamingDriver(Driver):

@@ -15,8 +15,6 @@ from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil
 
-DRIVERS = ("btrfs", "dir")
-"""Drivers that support block volumes. On the others LXD uses a block device, which a file cannot replace."""
 FILE = "root.img"
 _DEFAULT_SIZE, _BOUNDARY = "10GiB", 8192
 """LXD's default size, and the multiple of bytes to which it rounds up."""
@@ -33,12 +31,6 @@ async def current_size(volume: Path) -> int:
     """Return the current size of a block volume in bytes."""
     async with _opened(volume, os.O_RDONLY) as file:
         return os.fstat(file).st_size
-
-
-async def check_received(volume: Path, max_size: int) -> None:
-    """Check that a volume from an untrusted btrfs stream holds a regular file of at most `max_size` bytes."""
-    if await current_size(volume) > max_size:
-        raise DriverError(f"The disk image is larger than the volume's size of {max_size} bytes")
 
 
 async def grow(volume: Path, size: int) -> None:

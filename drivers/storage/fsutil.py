@@ -15,6 +15,7 @@ import trio
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import fsync, inode_flags, large_files, mountinfo
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage.base import Freezer, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import EXACT_TIMES, VANISHED, Destination
@@ -287,3 +288,10 @@ def _remove_emptied(path: Path) -> None:
             large_files.unlink(path)
     except OSError as error:
         raise DriverError(f"Failed to remove {path}: {error.strerror}") from None
+
+
+def make_writable(path: Path) -> None:
+    """Clear the read-only flag of a volume if it is a btrfs subvolume. Blocks."""
+    if subvolumes.is_subvolume(path):
+        with open_directory(path) as subvolume:
+            subvolumes.set_read_only(subvolume, False)

@@ -4,12 +4,15 @@ import shutil
 
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.btrfs.backups import BtrfsFormat
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from lxdnode.drivers.storage.btrfs.replicas import BtrfsReplicas
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.stream_format import StreamFormat
+from lxdnode.drivers.storage.zfs.backups import ZfsFormat
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.drivers.storage.zfs.replicas import ZfsReplicas
 
@@ -18,6 +21,9 @@ DRIVER_NAMES = tuple(_DRIVERS)
 _PROGRAMS = {Btrfs: "btrfs", Ceph: "rbd", Lvm: "lvm", Zfs: "zpool"}
 REPLICATING = (Btrfs.name, Zfs.name)
 """The drivers that can replicate volumes incrementally to another member."""
+WITH_BLOCK_VOLUMES = tuple(name for name, driver in _DRIVERS.items() if "block" in driver.content_types)
+STREAM_FORMATS: dict[str, type[StreamFormat]] = {Btrfs.stream_format: BtrfsFormat, Zfs.stream_format: ZfsFormat}
+"""The formats of optimized backups and migrations, by the name that a backup gives as its `backend`."""
 
 
 def installed() -> list[type[Driver]]:
@@ -30,6 +36,11 @@ def replicas_of(pool: Driver) -> Replicas | None:
     if isinstance(pool, Zfs):
         return ZfsReplicas(pool)
     return BtrfsReplicas(pool) if isinstance(pool, Btrfs) else None
+
+
+def needs_trust(stream_format: str) -> bool:
+    """Return whether streams of the named format must only be accepted from a trusted source."""
+    return stream_format in STREAM_FORMATS and STREAM_FORMATS[stream_format].needs_trust
 
 
 def find(name: str) -> type[Driver]:

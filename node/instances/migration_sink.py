@@ -41,6 +41,7 @@ class InstanceSink:
         on_reserved: Called once the container's name is reserved.
         live: Accept a live migration.
         with_checkpoints: Accept the checkpoints of stateful snapshots.
+        is_admin: An administrator has requested the migration.
     """
 
     def __init__(
@@ -54,7 +55,9 @@ class InstanceSink:
         on_reserved: Callable[[], None],
         live: bool,
         with_checkpoints: bool,
+        is_admin: bool = False,
     ) -> None:
+        self._is_admin = is_admin
         self._node = node
         self._storage = storage
         self._checkpoints = checkpoints
@@ -89,7 +92,7 @@ class InstanceSink:
         snapshots = await self.receive_header()
         # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
         is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
-        native = self._storage.streams.supports_migration(pool) and not is_limited
+        native = "" if is_limited else self._storage.streams.accepted_format(pool, is_admin=self._is_admin)
         await self._sink.send_header(self._storage.driver(pool).config, native=native)
         return snapshots
 

@@ -6,8 +6,7 @@ Earlier versions raised the quota of a clone when its origin was deleted, and a 
 from collections.abc import Iterator
 
 from lxdnode.drivers.config import parse_size
-from lxdnode.drivers.storage.base import Volume
-from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.root_volume import root_quota, root_volume
 from lxdnode.node.local_state import log_recovery_errors
@@ -19,18 +18,18 @@ from lxdnode.node.storage.records import POOLS, VOLUMES, to_driver_volume
 async def repair_quotas(node: Node, pools: Pools) -> None:
     """Apply the size of each of this member's ZFS volumes that is not known to have it. Failures are logged."""
     for driver in pools.mounted_drivers():
-        if isinstance(driver, Zfs):
-            with log_recovery_errors(pool=driver.pool):
-                await _repair_pool(node, driver)
+        with log_recovery_errors(pool=driver.pool):
+            await _repair_pool(node, driver)
 
 
-async def _repair_pool(node: Node, driver: Zfs) -> None:
-    applied = await driver.applied_sizes()
+async def _repair_pool(node: Node, driver: Driver) -> None:
+    if (applied := await driver.applied_sizes()) is None:
+        return
     for id in [id for id, volume, size in _sizes(node, driver.pool) if size != applied.get(volume, 0)]:
         with log_recovery_errors(volume=id):
             async with node.locks.hold_briefly(id):
                 for _id, volume, size in _sizes(node, driver.pool, only=id):  # It may have changed meanwhile.
-                    await driver.set_quota(volume, size, force=True)
+                    await driver.repair_quota(volume, size)
 
 
 def _sizes(node: Node, pool: str, only: str = "") -> Iterator[tuple[str, Volume, int]]:

@@ -23,9 +23,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
-from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.refresh import Stage, Transfer, delete_replaced_files, stage_for
-from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents, snapshot_db
@@ -154,7 +152,7 @@ class Refreshes:
                 # An unpacked image would count towards the quota.
                 if (
                     image
-                    and driver.name == Zfs.name
+                    and driver.capabilities.quota_excludes_image
                     and self._storage.uses_image_volume(driver.pool, instance.project, image.fingerprint)
                 ):
                     await driver.copy_volume(await self._storage.image_volume(driver.pool, image.fingerprint), staged)
@@ -232,7 +230,7 @@ class Refreshes:
         limit = self._storage.disk_limit(container.pool, container.project)
         size = root_quota(expand(self._node.store.view(), id))
         # On a `dir` pool, the files arrive within the container's own quota.
-        async with nullcontext() if driver.name == Dir.name else limit.filling(stage.volume, size):
+        async with limit.filling(stage.volume, size) if driver.clones_volumes else nullcontext():
             await transfer("")
 
     async def _finish(self, id: str, requestor: str) -> None:
@@ -310,7 +308,7 @@ class Refreshes:
             self._has_replaced_files = trio.Event()
             try:
                 for driver in self._storage.mounted_drivers():
-                    if driver.name == Dir.name:
+                    if not driver.clones_volumes:
                         async with self._storage.mount_lock(driver.pool):
                             await delete_replaced_files(driver)
             except (DriverError, OSError) as error:  # The next refresh tries again.

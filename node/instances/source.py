@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances.migration_sink import InstanceSink
 from lxdnode.node.instances.records import Instance, Snapshot
-from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 

@@ -13,12 +13,16 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError, Message
 
 from lxdnode.drivers.linux.idmap import Entry, IdMap
+from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import NodeError
 
 RSYNC = 0
 """`MigrationFSType` value for rsync, the only transfer method that every server supports."""
 BTRFS = 1
 """`MigrationFSType` value for `btrfs send` streams, which requires btrfs pools on both sides."""
+ZFS = 2
+STREAM_TYPES = {"btrfs": BTRFS, "zfs": ZFS}
+"""The `MigrationFSType` value of each stream format of the storage drivers."""
 BLOCK = 4
 """`MigrationFSType` value BLOCK_AND_RSYNC, for block volumes that are sent as raw bytes."""
 BTRFS_FEATURES = frozenset({"migration_header", "header_subvolumes"})
@@ -96,19 +100,6 @@ class Header:
     btrfs_features: frozenset[str] = frozenset()
     refresh: bool = False
     volume: dict[str, str] = field(default_factory=dict)
-
-
-class Subvolume(msgspec.Struct, frozen=True):
-    """Identifies one btrfs send stream in a migration or backup.
-
-    Attributes:
-        path: "/" for the volume itself, or the path of a nested subvolume.
-        snapshot: Snapshot name, or "" for the container.
-    """
-
-    path: str = "/"
-    snapshot: str = ""
-    readonly: bool = False
 
 
 class _Subvolumes(msgspec.Struct):

@@ -1,13 +1,12 @@
 """Source and sink of LXD's migration protocol.
 
-Headers and results go over the control websocket. Volumes go over the `fs` websocket, by rsync or as btrfs send
+Headers and results go over the control websocket. Volumes go over the `fs` websocket, by rsync or as send
 streams. Each side is told when the other fails.
 """
 
 import math
 import time
 from collections.abc import (
-    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -29,6 +28,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import block_volume_files, fsutil, rsync
+from lxdnode.drivers.storage.stream_format import Fits, Stream, Subvolume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.operation_websockets import CONTROL, Socket
 from lxdnode.node.migration.fs_channel import TRANSFER_ABORTED, FilesystemChannel
@@ -40,9 +40,10 @@ from lxdnode.node.migration.messages import (
     MAX_MESSAGE_SIZE,
     RSYNC,
     STATELESS,
+    STREAM_TYPES,
+    ZFS,
     Header,
     MigrationResult,
-    Subvolume,
     decode_header,
     decode_result,
     decode_subvolumes,
@@ -82,8 +83,6 @@ LiveCutover = Callable[[], AbstractAsyncContextManager[Path]]
 
 The container is stopped if the block succeeds, and resumes if it fails.
 """
-Fits = Callable[[list[Subvolume]], bool]
-"""Callable that returns whether a list of btrfs streams can be announced to the receiver."""
 ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `fs_progress` metadata."""
 
@@ -111,17 +110,18 @@ class VolumeToSend:
 
 
 @dataclass(frozen=True)
-class BtrfsSource:
-    """How to send a container from a btrfs pool as send streams.
+class StreamSource:
+    """How to send a container as send streams.
 
     Attributes:
-        open_streams: Context manager factory that yields (subvolume, stream) pairs. Nested subvolumes get their own
-            streams if the callable passed to it accepts their list.
+        format: Name of the stream format.
+        open_streams: See `StreamFormat.sending`.
         name: Name of the container.
         bwlimit: The pool's `rsync.bwlimit`, used if the sink accepts only rsync.
     """
 
-    open_streams: Callable[[Fits], AbstractAsyncContextManager[Sequence[tuple[Subvolume, AsyncGenerator[bytes, None]]]]]
+    format: str
+    open_streams: Callable[[Fits], AbstractAsyncContextManager[Sequence[Stream]]]
     name: str
     bwlimit: str = ""
 
@@ -146,7 +146,7 @@ async def send(
     items: Sequence[VolumeToSend],
     report: ProgressCallback,
     cutover: LiveCutover | None = None,
-    native: BtrfsSource | None = None,
+    native: StreamSource | None = None,
 ) -> None:
     """Run the source side of a migration, and return when the sink has received everything.
 
@@ -155,7 +155,7 @@ async def send(
 
     Args:
         cutover: Performs the cutover of a live migration.
-        native: Sends each volume once as a btrfs stream instead, if the sink accepts that.
+        native: Sends each volume once as a send stream instead, if the sink accepts that.
 
     Raises:
         NodeError: The sink reported an error or disconnected.
@@ -165,7 +165,9 @@ async def send(
     if header.criu is not None:
         last = items[-1]
         items = [*items[:-1], replace(last, freeze=partial(_synced, last.path)), replace(last, is_repeated=True)]
-    offer = replace(header, fs=BTRFS, btrfs_features=BTRFS_FEATURES) if native else header
+    offer = header
+    if native and (stream_type := _stream_type(native.format, header)):
+        offer = replace(header, fs=stream_type, btrfs_features=BTRFS_FEATURES if stream_type == BTRFS else frozenset())
     await control.send(encode_header(replace(offer, features=features)))
     sink_header = await _receive_sink_header(control)
     if sink_header.refresh:
@@ -180,7 +182,7 @@ async def send(
         async with trio.open_nursery() as nursery:
             if cutover:
                 nursery.start_soon(sender.send_running, items, cutover, has_arrived)
-            elif native and sink_header.fs == BTRFS:
+            elif native and sink_header.fs == offer.fs != RSYNC:
                 nursery.start_soon(sender.send_streams, native)
             else:
                 nursery.start_soon(sender.send_all, items)
@@ -190,6 +192,15 @@ async def send(
                 nursery.cancel_scope.cancel()
     if not result.success:
         raise NodeError(result.message or _ABORTED)
+
+
+def _stream_type(stream_format: str, offer: Header) -> int | None:
+    """Return the `MigrationFSType` with which a stream format can serve a migration, or None if rsync is needed.
+
+    A live migration needs a final pass. Whether a running container has a second ZFS stream is not negotiated.
+    """
+    stream_type = STREAM_TYPES.get(stream_format)
+    return None if offer.criu == LIVE or (stream_type == ZFS and offer.criu is not None) else stream_type
 
 
 def _negotiation_error(offer: Header, sink_header: Header, *, is_live: bool) -> str:
@@ -269,16 +280,16 @@ class _Sender:
             for item in items:
                 await self._send(item)
 
-    async def send_streams(self, native: BtrfsSource) -> None:
-        """Send volumes in sequence as incremental btrfs streams."""
+    async def send_streams(self, native: StreamSource) -> None:
+        """Send volumes in sequence as incremental send streams."""
         async with self._report_failure(), native.open_streams(self._fits) as streams:
             if "migration_header" in self._btrfs_features:
                 files = FilesystemChannel(await self._sockets.get(FS_SOCKET), "subvolumes", self._report)
-                await files.send(encode_subvolumes([snapshot for snapshot, _stream in streams]))
+                await files.send(encode_subvolumes([stream.subvolume for stream in streams]))
                 await files.send_eof()
-            for snapshot, stream in streams:
-                name = f"{native.name}/{snapshot.snapshot}".rstrip("/")
-                await FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report).send_all(stream)
+            for stream in streams:
+                name = f"{native.name}/{stream.subvolume.snapshot}".rstrip("/")
+                await FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report).send_all(stream.read())
 
     def _fits(self, subvolumes: list[Subvolume]) -> bool:
         return self._btrfs_features >= BTRFS_FEATURES and len(encode_subvolumes(subvolumes)) <= MAX_MESSAGE_SIZE
@@ -343,7 +354,7 @@ class Sink:
         self._live = live
         self.header = Header()
         self.has_streams = False
-        """Whether the volumes arrive as btrfs streams, to be read with `subvolumes` and `receive_stream` instead of
+        """Whether the volumes arrive as send streams, to be read with `subvolumes` and `receive_stream` instead of
         `receive_files`.
         """
 
@@ -357,7 +368,7 @@ class Sink:
         self,
         pool_config: Mapping[str, str],
         *,
-        native: bool = False,
+        native: str = "",
         is_block: bool = False,
         only: Collection[str] | None = None,
     ) -> None:
@@ -365,7 +376,7 @@ class Sink:
 
         Args:
             pool_config: Configuration of the receiving pool, whose `rsync.compression` can decline compression.
-            native: Accept btrfs streams. A live migration always uses rsync, because it needs a final pass.
+            native: Name of the stream format to accept, if any.
             is_block: Expect block volumes, each to be read with `receive_stream`.
             only: For a refresh, the names of the missing snapshots.
         """
@@ -375,9 +386,9 @@ class Sink:
         if is_false(pool_config.get("rsync.compression")):
             self._features -= _COMPRESS
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
-        self.has_streams = native and self.header.fs == BTRFS and criu != LIVE
+        self.has_streams = self.header.fs == _stream_type(native, self.header)
         self._listed = self.header.btrfs_features & BTRFS_FEATURES if self.has_streams else frozenset()
-        transport = BLOCK if is_block else BTRFS if self.has_streams else RSYNC
+        transport = BLOCK if is_block else self.header.fs if self.has_streams else RSYNC
         sink_header = Header(transport, taken, features=self._features, btrfs_features=self._listed)
         if only is not None:
             lacking = tuple(snapshot for snapshot in self.header.snapshots if snapshot.name in only)
@@ -401,7 +412,7 @@ class Sink:
         )
 
     async def subvolumes(self) -> list[Subvolume]:
-        """Return the btrfs streams that will follow: the snapshots, oldest first, and then the container.
+        """Return the send streams that will follow: the snapshots, oldest first, and then the container.
 
         Each volume is followed by its nested subvolumes.
         """
@@ -423,7 +434,7 @@ class Sink:
         return subvolumes
 
     async def receive_stream(self, name: str, use: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
-        """Receive the next btrfs or block stream of a migration, passing its chunks to the callback `use`."""
+        """Receive the next send stream or block stream of a migration, passing its chunks to the callback `use`."""
         files = FilesystemChannel(await self._sockets.get(FS_SOCKET), name, self._report)
         await self._run_until_source_fails(partial(use, files.chunks()))
 

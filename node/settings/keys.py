@@ -195,7 +195,8 @@ SERVER_KEYS = Table(
             _boolean,
             "false",
             live=True,
-            doc="Allow importing backups whose containers have host privileges (raw.*, privileged mode, host devices)",
+            doc="Allow importing backups whose containers have host privileges (raw.*, privileged mode, host devices), "
+            "and accept ZFS send streams from elsewhere",
         ),
         Key(
             "candid.api.key",

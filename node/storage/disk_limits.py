@@ -9,8 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from lxdnode.drivers.config import format_size
-from lxdnode.drivers.storage.base import Driver, ImageContent, Volume
-from lxdnode.drivers.storage.dir.driver import NO_PROJECT_QUOTAS
+from lxdnode.drivers.storage.base import NO_PROJECT_QUOTAS, Driver, ImageContent, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.projects import limits

@@ -11,13 +11,13 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import POOLS as POOLS_DIRECTORY
 from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
+from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import Instance
 from lxdnode.node.members.db import name_of
-from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import qualify, split_qualified

@@ -14,11 +14,9 @@ import trio
 
 from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import block_volume_files
-from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.base import NO_PROJECT_QUOTAS, Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
-from lxdnode.drivers.storage.dir.driver import NO_PROJECT_QUOTAS
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
@@ -183,7 +181,7 @@ async def apply_size(driver: Driver, volume: Volume) -> None:
         DriverError: The size could not be applied.
     """
     if volume.is_block:
-        await block_volume_files.grow(driver.path(to_driver_volume(volume)), block_volume_files.size_of(volume.config))
+        await driver.grow_disk(to_driver_volume(volume))
     elif driver.capabilities.quotas:
         await driver.set_quota(to_driver_volume(volume), parse_size(volume.config.get("size", "")))
     elif parse_size(volume.config.get("size", "")):

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.storage import keys, registry
-from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import ContentType, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
 from lxdnode.node.members.records import MEMBERS, STANDALONE
@@ -19,8 +19,6 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Record, Table, Vie
 
 VolumeKind = Literal["custom", "image", "container"]
 """Volume type as named in the API."""
-ContentType = Literal["filesystem", "block"]
-"""Content type of a volume: a file system or a block device."""
 VolumePhase = Literal["pending", "created", "deleting"]
 
 
@@ -40,7 +38,7 @@ class Volume(Record, frozen=True):
         member: ID of the cluster member that holds the volume.
         incarnation: Incarnation of the daemon that is creating a pending volume, so that a later one can detect an
             abandoned creation.
-        prefix: Prefix of the on-host name. Empty for custom volumes created by earlier versions.
+        prefix: Prefix of the on-host name. Empty for a custom volume that was adopted under a name without one.
         project: Image volumes are shared by all projects, and recorded in the default one.
         reserved_by: The server key, such as `storage.images_volume`, that makes the daemon use the volume, or "".
     """
@@ -73,7 +71,7 @@ class Volume(Record, frozen=True):
     def is_mapped(self) -> bool:
         """Whether the volume uses an ID-mapped mount, so that containers with different ID maps can share it.
 
-        Earlier versions did this for all volumes, so it remains the default for volumes that they created.
+        This is the default for a volume without a prefix.
         """
         is_default = not self.prefix and not is_true(self.config.get(keys.UNMAPPED))
         return is_true(self.config.get(keys.SHIFTED, "true" if is_default else ""))
@@ -106,6 +104,7 @@ class VolumeBackup(Record, frozen=True):
     created_at: float = 0.0
     expires_at: float = 0.0
     volume_only: bool = False
+    optimized_storage: bool = False
     phase: VolumePhase = "created"
 
 
@@ -174,9 +173,11 @@ def to_driver_volume(volume: Volume) -> HostVolume:
     """Convert a volume record to the storage drivers' volume type."""
     is_snapshot = volume.kind == "container" and "/" in volume.name
     name = qualify(volume.project, volume.name) if volume.kind == "container" else volume.prefix + volume.name
-    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), name, volume.config)
+    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), name, volume.config, volume.content_type)
 
 
-def to_driver_snapshot(id: str, config: Mapping[str, str] | None = None) -> HostVolume:
+def to_driver_snapshot(
+    id: str, config: Mapping[str, str] | None = None, content_type: ContentType = "filesystem"
+) -> HostVolume:
     """Return the storage drivers' volume for a snapshot of a custom volume."""
-    return HostVolume(Kind.CUSTOM_SNAPSHOT, id, config or {})
+    return HostVolume(Kind.CUSTOM_SNAPSHOT, id, config or {}, content_type)

@@ -15,10 +15,9 @@ from typing import TypeVar
 import msgspec
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.directories import open_directory
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, is_directory
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.node.storage import volume_backup_format
 from lxdnode.node.storage.records import Pool, Volume, VolumeSnapshot, to_driver_snapshot
 
@@ -109,7 +108,7 @@ def convert_lxd_layout(mount_point: Path, pool: Pool) -> None:
             target = mount_point / DIRECTORIES[Kind.SNAPSHOT][0]
             target.mkdir(mode=DIRECTORIES[Kind.SNAPSHOT][1], exist_ok=True)
             for snapshot in _entries(parent):
-                _make_writable(snapshot)
+                fsutil.make_writable(snapshot)
             parent.rename(target / parent.name)
         for parent in _entries(mount_point / DIRECTORIES[Kind.CUSTOM_SNAPSHOT][0]):
             if "_" in parent.name:  # LXD has a directory PROJECT_VOLUME, whereas snapshots here are named by UUID.
@@ -122,15 +121,9 @@ def _convert_volume_snapshots(mount_point: Path, pool: Pool, parent: Path) -> No
     for path in _entries(parent):
         snapshot, text = describe_lxd_snapshot(pool, parent.name, path.name, path.stat().st_ctime)
         write_description(mount_point, snapshot.name, text)
-        _make_writable(path)
+        fsutil.make_writable(path)
         path.rename(parent.with_name(snapshot.name))
     parent.rmdir()
-
-
-def _make_writable(path: Path) -> None:
-    if subvolumes.is_subvolume(path):
-        with open_directory(path) as subvolume:
-            subvolumes.set_read_only(subvolume, False)
 
 
 def _entries(directory: Path) -> list[Path]:

@@ -11,9 +11,9 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.btrfs import send_parents
-from lxdnode.drivers.storage.btrfs.send_parents import SendParent
-from lxdnode.drivers.storage.btrfs.staging import StagingArea
+from lxdnode.drivers.storage.base import Driver, StreamEndpoint, StreamingDriver
+from lxdnode.drivers.storage.registry import replicas_of
+from lxdnode.drivers.storage.replicas import MoveParent
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.settings.records import SETTINGS
@@ -42,19 +42,22 @@ class MoveCache:
 
     def last_move(self, pool: str, container: str) -> str:
         """Return the ID of the move that cached a container's parent snapshot, or "" if none is cached."""
-        return next(
-            (base.move for base in send_parents.list_all(self._pools.driver(pool)) if base.container == container), ""
-        )
+        replicas = replicas_of(self._pools.driver(pool))
+        parents = replicas.move_parents() if replicas else []
+        return next((parent.move for parent in parents if parent.container == container), "")
 
     @asynccontextmanager
-    async def renewing(self, pool: str, container: str, move: str, last: str) -> AsyncIterator[StagingArea]:
-        """Yield a btrfs staging area for a container move, and cache it as the next move's parent snapshot.
-
-        The previous cached parent is replaced only if the block succeeds.
-        """
-        async with send_parents.renewing(SendParent(self._pools.driver(pool), container, move), last) as area:
-            yield area
-        self._changed.set()
+    async def renewing(self, pool: str, container: str, move: str, last: str) -> AsyncIterator[StreamEndpoint]:
+        """Yield this member's end of a container move, and cache the next move's parent if the driver can."""
+        driver = self._pools.driver(pool)
+        if not isinstance(driver, StreamingDriver):
+            raise DriverError(f'The driver of storage pool "{pool}" does not support optimized transfers')
+        if move and (replicas := replicas_of(driver)):
+            async with replicas.moving(MoveParent(container, move), last) as end:
+                yield end
+            self._changed.set()
+        else:
+            yield driver
 
     def reconcilers(self) -> list[Reconciler]:
         """Return reconcilers that trigger expiry of the parent snapshots cached for incremental moves.
@@ -83,21 +86,21 @@ class MoveCache:
 
     async def _remove_expired(self) -> None:
         parents = [
-            base
+            (pool, replicas, base)
             for pool in self._pools.mounted_drivers()
-            if pool.capabilities.subvolumes
-            for base in send_parents.list_all(pool)
+            if (replicas := replicas_of(pool))
+            for base in replicas.move_parents()
         ]
-        self._containers = {base.container for base in parents}
-        for base in parents:
-            async with self._pools.mount_lock(base.pool.pool):
-                if base.path.exists() and not await self._should_keep(base):
-                    await base.remove()
+        self._containers = {base.container for _pool, _replicas, base in parents}
+        for pool, replicas, base in parents:
+            async with self._pools.mount_lock(pool.pool):
+                if pool.is_mounted and not await self._should_keep(pool, base):
+                    await replicas.delete_move_parent(base)
 
-    async def _should_keep(self, base: SendParent) -> bool:
+    async def _should_keep(self, pool: Driver, base: MoveParent) -> bool:
         container = self._node.store.view().get(CONTAINERS, base.container)
-        if container is None or container.pool != base.pool.pool:
+        if container is None or container.pool != pool.pool:
             return False
-        if abs(time.time() - base.path.stat().st_mtime) / _HOUR >= self._node.settings.number(_EXPIRY_KEY):
+        if abs(time.time() - base.created_at) / _HOUR >= self._node.settings.number(_EXPIRY_KEY):
             return False
-        return all(gauge.fraction <= _MAX_POOL_USAGE for gauge in await base.pool.gauges())
+        return all(gauge.fraction <= _MAX_POOL_USAGE for gauge in await pool.gauges())

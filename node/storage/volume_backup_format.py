@@ -11,8 +11,9 @@ import msgspec
 import yaml
 
 from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
+from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import Invalid
-from lxdnode.node.storage.records import ContentType, Pool, Volume, VolumeSnapshot
+from lxdnode.node.storage.records import Pool, Volume, VolumeSnapshot
 from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -83,7 +84,7 @@ def _without_nulls(entry: Any) -> Any:
     return {key: value for key, value in entry.items() if value not in _NULL} if isinstance(entry, dict) else entry
 
 
-def encode(pool: Pool, volume: Volume, snapshots: Iterable[VolumeSnapshot]) -> bytes:
+def encode(pool: Pool, volume: Volume, snapshots: Iterable[VolumeSnapshot], is_optimized: bool = False) -> bytes:
     """Return the `index.yaml` of a custom volume with the given snapshots."""
     entries = [
         _entry(volume, snapshot)
@@ -98,7 +99,7 @@ def encode(pool: Pool, volume: Volume, snapshots: Iterable[VolumeSnapshot]) -> b
         "backend": pool.driver,
         "pool": pool.name,
         "snapshots": [entry["name"] for entry in entries],
-        "optimized": False,
+        "optimized": is_optimized,
         "optimized_header": False,
         "type": "custom",
         "config": {

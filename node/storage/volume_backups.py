@@ -1,6 +1,6 @@
 """Export and import custom volumes as backup tarballs in LXD's layout (API extension `custom_volume_backup`).
 
-An export always holds plain files, so that any pool can import it.
+An export holds plain files, which any pool can import, or if it is optimized, send streams.
 """
 
 import math
@@ -16,9 +16,10 @@ import trio
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import archive, block_volume_files, fsutil
+from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.registry import STREAM_FORMATS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
@@ -27,7 +28,7 @@ from lxdnode.node.reconcile.deadlines import scan_when_due
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volume_backup_format, volume_backups_db, volumes_db
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
-from lxdnode.node.storage.optimized_transfer import BACKEND, OptimizedTransfer
+from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.records import (
     POOLS,
     VOLUME_BACKUPS,
@@ -64,8 +65,16 @@ class VolumeBackups:
         """Return the path of a backup's tarball."""
         return volume_backup_path(self._node.directory, id)
 
-    async def create(self, volume_id: str, backup: VolumeBackup, compressor: str, requestor: str) -> None:
-        """Create a backup of a volume, even if it is in use. `compressor` defaults to the project's setting."""
+    def _stage(self, id: str) -> Path:
+        return self.path(id).with_suffix(".streams")
+
+    async def create(self, volume_id: str, backup: VolumeBackup, compressor: str, key: bytes, requestor: str) -> None:
+        """Create a backup of a volume, even if it is in use.
+
+        Args:
+            compressor: Defaults to the project's setting.
+            key: Signs an optimized backup. As in LXD, a pool without send streams gets a plain one instead.
+        """
         id = str(uuid.uuid4())
         async with self._snapshots.locked(volume_id, "backup") as (driver, volume), Rollback() as undo:
             compressor = compressor or self._node.settings.in_project(volume.project, "backups.compression_algorithm")
@@ -75,13 +84,24 @@ class VolumeBackups:
             view = self._node.store.view()
             snapshots = {} if backup.volume_only else snapshots_db.list_snapshots(view, volume_id)
             pool = view.get_by_name(POOLS, driver.pool)[1]
-            index = await compute(volume_backup_format.encode, pool, volume, snapshots.values())
-            async with self._stable_copy(volume_id, driver, volume, requestor) as files, AsyncExitStack() as stack:
-                parts = {snapshot.name: to_driver_snapshot(key) for key, snapshot in snapshots.items()} | {"": files}
-                paths = {name: await stack.enter_async_context(driver.mounted(part)) for name, part in parts.items()}
-                self.path(id).parent.mkdir(mode=0o700, exist_ok=True)
+            is_optimized = backup.optimized_storage and bool(driver.stream_format)
+            index = await compute(volume_backup_format.encode, pool, volume, snapshots.values(), is_optimized)
+            parts = {snapshot.name: to_driver_snapshot(snapshot_id) for snapshot_id, snapshot in snapshots.items()}
+            self.path(id).parent.mkdir(mode=0o700, exist_ok=True)
+            if is_optimized:
+                stage = self._stage(id)
+                parts[""] = to_driver_volume(volume)
                 with interruptible():
-                    await archive.pack_volume(self.path(id), paths, index, compressor, is_block=volume.is_block)
+                    streams = await self._streams.save_volumes(driver.pool, parts, stage)
+                    await archive.pack_streams(self.path(id), stage, streams, {archive.INDEX: index}, compressor, key)
+                await fsutil.remove(stage)
+            else:
+                async with self._stable_copy(volume_id, driver, volume, requestor) as files, AsyncExitStack() as stack:
+                    parts[""] = files
+                    opened = driver.disk if volume.is_block else driver.mounted
+                    paths = {name: await stack.enter_async_context(opened(part)) for name, part in parts.items()}
+                    with interruptible():
+                        await archive.pack_volume(self.path(id), paths, index, compressor, is_block=volume.is_block)
             point_of_no_return()
             await transact(lambda tx: volume_backups_db.update(tx, volume_id, id, phase="created"), undo=undo)
 
@@ -112,6 +132,7 @@ class VolumeBackups:
             await self._remove(volume_id, id)
 
     async def _remove(self, volume_id: str, id: str) -> None:
+        await fsutil.remove(self._stage(id))
         await trio.Path(self.path(id)).unlink(missing_ok=True)
         delete = partial(volume_backups_db.delete_record, volume=volume_id, id=id)
         await self._node.delete_records(delete, "delete record of volume backup")
@@ -156,10 +177,10 @@ class VolumeBackups:
         volumes_db.check_new("custom", name := name or index.name)
         if len(index.config.volume_snapshots) > MAX_SNAPSHOTS:
             raise Invalid(f"The backup has more than {MAX_SNAPSHOTS} snapshots")
-        if index.optimized and (index.backend != BACKEND or await self._has_nested_subvolumes(tarball)):
+        if index.optimized and (index.backend not in STREAM_FORMATS or await self._has_nested_subvolumes(tarball)):
             raise Invalid(
-                "An optimized backup of a custom volume must be from btrfs, without nested subvolumes. Export the "
-                "volume again without --optimized-storage"
+                "An optimized backup of a custom volume must be from btrfs or ZFS, without nested subvolumes. Export "
+                "the volume again without --optimized-storage"
             )
         volume = Volume(
             name=name,
@@ -194,11 +215,7 @@ class VolumeBackups:
                 undo.add(f"delete {volume}", driver.delete_volume, volume)
                 with interruptible():
                     if index.optimized:
-                        await self._streams.unpack_volumes(driver, plain, {f"{key}.bin": parts[key] for key in parts})
-                        for part in parts.values() if target.volume.is_block else ():
-                            await block_volume_files.check_received(
-                                driver.path(part), block_volume_files.size_of(part.config)
-                            )
+                        await self._streams.unpack_volumes(driver.pool, plain, index.backend, {**snapshots, "": volume})
                         return
                     for member, part in parts.items():
                         await _unpack(
@@ -218,7 +235,7 @@ async def _unpack(
     async with driver.mounted(volume) as path:
         if is_block:
             async with aclosing(archive.stream_member(plain, f"{member}.img")) as chunks:
-                await block_volume_files.write(path, chunks, max_size=block_volume_files.size_of(volume.config))
+                await driver.write_disk(volume, chunks)
         else:
             await archive.unpack(plain, member, path, with_top=True)
         await fsutil.sync(path)

@@ -261,7 +261,9 @@ class VolumeCopies:
             staged = VolumeSnapshot(name="", config=target.volume.config)
             await self._snapshots.reserve(id, gained | {stage: staged}, target.author)
             driver = self._pools.driver(target.pool)
-            await content.fill(driver, _driver_snapshots(gained, volume), to_driver_snapshot(stage, volume.config))
+            await content.fill(
+                driver, _driver_snapshots(gained, volume), to_driver_snapshot(stage, volume.config, volume.content_type)
+            )
             point_of_no_return()
             await self._snapshots.restore_locked(
                 id, RestoreIntent(stage, list(gained), lost), target.refresh, target.author
@@ -283,4 +285,7 @@ def _driver_snapshots(snapshots: Mapping[str, VolumeSnapshot], volume: Volume) -
     untrusted server.
     """
     sizes = {id: without_empty({"size": snapshot.config.get("size", "")}) for id, snapshot in snapshots.items()}
-    return {snapshot.name: to_driver_snapshot(id, volume.config | sizes[id]) for id, snapshot in snapshots.items()}
+    return {
+        snapshot.name: to_driver_snapshot(id, volume.config | sizes[id], volume.content_type)
+        for id, snapshot in snapshots.items()
+    }

@@ -18,7 +18,7 @@ from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block_volume_files, keys
+from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
@@ -134,7 +134,9 @@ class VolumeSnapshots:
             snapshots_db.check_name_available(view, id, name)
             undo.add("remove the snapshot", self.delete_incomplete, id)
             await self.reserve(id, {fresh: _snapshot_of(volume, name, expires_at)}, requestor)
-            await driver.copy_volume(to_driver_volume(volume), to_driver_snapshot(fresh, volume.config))
+            await driver.copy_volume(
+                to_driver_volume(volume), to_driver_snapshot(fresh, volume.config, volume.content_type)
+            )
             confirm = partial(snapshots_db.update, volume=id, ids=[fresh], phase="created")
             await self._transact(requestor, f"snapshot volume {volume.name}/{name}", confirm, undo)
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the snapshot.
@@ -181,7 +183,7 @@ class VolumeSnapshots:
         (driver, volume), files = self._find(id), to_driver_snapshot(restore.snapshot)
         if not await driver.has_volume(files):
             raise NodeError(f"The snapshot's data is missing from {driver.location(files)}")
-        disk = await block_volume_files.current_size(driver.path(files)) if volume.is_block else 0
+        disk = await driver.disk_size(files) if volume.is_block else 0
         size = 0 if volume.is_block else parse_size(volume.config.get("size", ""))
         await driver.check_restore(files, to_driver_volume(volume), size, list(map(to_driver_snapshot, restore.lost)))
         await self._pools.disk_limit(driver.pool, volume.project).check_fits(files, size, volume.name)
@@ -230,7 +232,7 @@ class VolumeSnapshots:
                 f"The restore is retried every minute: {error}"
             ) from error
         await self._node.local_state.delete(SHIFTS, id, durably=True)
-        disk = await block_volume_files.current_size(driver.path(to_driver_volume(volume))) if volume.is_block else 0
+        disk = await driver.disk_size(to_driver_volume(volume)) if volume.is_block else 0
         write = partial(_record_restore, id=id, restore=restore, disk=disk)
         await self._transact(requestor, f"restore volume {volume.name}", write)
         await apply_size(driver, volume)

@@ -9,6 +9,7 @@ import msgspec
 from lxdnode.drivers.config import InvalidKey, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import block_volume_files, keys, registry
+from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
@@ -31,7 +32,6 @@ from lxdnode.node.storage.records import (
     VOLUME_BACKUPS,
     VOLUME_SNAPSHOTS,
     VOLUMES,
-    ContentType,
     Pool,
     Volume,
     VolumeKind,
@@ -161,8 +161,8 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
         check_has_feature(tx, volume.project, VOLUMES_FEATURE)
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
-    if volume.is_block and pool.driver not in block_volume_files.DRIVERS:
-        drivers = " or ".join(block_volume_files.DRIVERS)
+    if volume.is_block and pool.driver not in registry.WITH_BLOCK_VOLUMES:
+        drivers = " or ".join(registry.WITH_BLOCK_VOLUMES)
         raise Invalid(f'Block volumes require a pool with driver {drivers}: "{pool.name}" uses {pool.driver}')
     try:
         keys.check_volume(volume.keys_of(pool.driver), volume.config, f"{volume.project}_{volume.name}")

@@ -1,5 +1,7 @@
 """Backups of custom volumes between LXD 5.0.2 and lxd-node, squashfs, and the recovery of pools that LXD wrote."""
 
+import os
+from tests.harness.requirements import require_zfs
 from functools import partial
 from pathlib import Path
 
@@ -44,6 +46,43 @@ def test_volume_backup_is_imported(
     peers[target].lxc("storage", "volume", "import", "default", file)
     assert peers[target].lxc("storage", "volume", "get", "default", "data", "user.note").stdout == b"volume\n"
     check_volume(peers[target], "default", "data")
+
+
+@pytest.mark.parametrize("driver", ["btrfs", pytest.param("zfs", marks=pytest.mark.lab)])
+def test_optimized_volume_backup_is_small_and_round_trips(peers: dict[str, Daemon], tmp_path: Path, driver: str) -> None:
+    if driver == "zfs":
+        require_zfs()
+    lxd = peers["lxd"]
+    ours = peers["lxd-node"]
+    for name, server in peers.items():
+        zpool = [f"zfs.pool_name=lxdn-cow-{name}"] if driver == "zfs" else []
+        server.lxc("storage", "create", "cow", driver, "size=512MiB", *zpool)
+    create_volume(ours, "cow", "data")
+    large = os.urandom(4 << 20)
+    note(ours, "cow", "data").with_name("large").write_bytes(large)
+    for snapshot in ("t", "u"):
+        ours.lxc("storage", "volume", "snapshot", "cow", "data", snapshot)
+    options = ("--optimized-storage", "--compression", "none")
+    ours.lxc("storage", "volume", "export", "cow", "data", f"{tmp_path}/ours", *options)
+    assert len(large) < (tmp_path / "ours").stat().st_size < 1.2 * len(large)
+    ours.lxc("storage", "volume", "delete", "cow", "data")
+    for server in peers.values():
+        server.lxc("storage", "volume", "import", "cow", f"{tmp_path}/ours")
+    lxd.lxc("storage", "volume", "export", "cow", "data", f"{tmp_path}/theirs", *options)
+    lxd.lxc("storage", "volume", "delete", "cow", "data")
+    import_theirs = ("storage", "volume", "import", "cow", f"{tmp_path}/theirs", "back")
+    if driver == "zfs":
+        assert b"backups.trusted" in ours.lxc(*import_theirs, check=False).stderr
+        ours.lxc("config", "set", "backups.trusted", "true")
+    ours.lxc(*import_theirs)
+    ours.patch("/1.0", {"config": {"backups.trusted": ""}})
+    for name in ("data", "back"):
+        assert note(ours, "cow", name).with_name("large").read_bytes() == large
+        for snapshot in ("t", "u"):
+            ours.lxc("storage", "volume", "delete", "cow", f"{name}/{snapshot}")
+        check_volume(ours, "cow", name)
+    for server in peers.values():
+        server.lxc("storage", "delete", "cow")
 
 
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])

@@ -1,5 +1,7 @@
 """The storage driver conformance suite, run against every driver that this host supports."""
 
+import trio
+from dataclasses import replace
 import os
 import stat
 import subprocess
@@ -410,3 +412,40 @@ async def test_is_mounted_follows_mount_and_unmount(pool: Driver) -> None:
     assert pool.is_mounted is (pool.config["source"] == str(pool.mount_point))
     await pool.mount()
     assert pool.is_mounted
+
+
+async def test_block_volume_is_copied_restored_and_grown_or_else_refused(pool: Driver) -> None:
+    volume = Volume(Kind.CUSTOM, "disk", {"size": "8KiB"}, "block")
+    snapshot = replace(volume, kind=Kind.CUSTOM_SNAPSHOT, name="old")
+    if "block" not in pool.content_types:
+        with pytest.raises(DriverError, match="does not support block volumes"):
+            await pool.grow_disk(volume)
+        return
+
+    async def write(data: bytes) -> None:
+        sender, chunks = trio.open_memory_channel[bytes](1)
+        with sender:
+            sender.send_nowait(data)
+        await pool.write_disk(volume, chunks)
+
+    async def read(name: str) -> bytes:
+        async with pool.disk(replace(volume, name=name)) as disk:
+            return disk.read_bytes()
+
+    await pool.create_volume(volume)
+    await pool.grow_disk(volume)
+    assert await read("disk") == bytes(8192)
+    await write(b"a" * 8192)
+    await pool.copy_volume(volume, snapshot)
+    await write(b"b" * 8192)
+    with pytest.raises(DriverError, match="larger than the volume's size"):
+        await write(b"c" * 8193)
+    await pool.copy_volume(volume, replace(volume, name="copy"))
+    await pool.restore_volume(snapshot, volume)
+    await pool.grow_disk(replace(volume, config={"size": "16KiB"}))
+    await pool.grow_disk(volume)
+    assert await pool.disk_size(volume) == 16384
+    await pool.rename_volume(volume, "renamed")
+    await pool.delete_volume(snapshot)
+    assert await read("renamed") == b"a" * 8192 + bytes(8192)
+    assert await read("copy") == b"b" * 8192

@@ -164,19 +164,18 @@ async def test_shift_handles_equal_inode_numbers_in_two_subvolumes(pool: Btrfs) 
     assert [(top / name / "file").stat().st_uid for name in "ab"] == [500_000, 500_000]
 
 
-@pytest.mark.parametrize("flat", [False, True], ids=["this version", "an older version"])
-async def test_subvolumes_are_streamed_if_receiver_supports_them(pool: Btrfs, tmp_path: Path, flat: bool) -> None:
+async def test_subvolumes_are_streamed(pool: Btrfs, tmp_path: Path) -> None:
     await pool.copy_volume(C1, OLD)
     subvolumes.create(pool.path(C1) / os.fsdecode(b"rootfs/no\xff\ntext"))
     other = await _pool(tmp_path, "p2")
     try:
         async with staging.staging_area(pool) as place:
-            sent = b"".join([block async for block in place.send([OLD, C1], flat=flat)])
-        assert sent.startswith(b"btrfs-stream") == flat
+            sent = b"".join([block async for block in place.send([OLD, C1])])
+        assert not sent.startswith(b"btrfs-stream")
         await other.receive([OLD, C1], _in_pieces(sent))
         for volume in (OLD, C1):
-            assert subvolume_layout(other.path(volume)) == (dict.fromkeys(NESTED, "directory") if flat else NESTED)
-        assert len(nesting.subvolume_ids(other.mount_point)) == (2 if flat else 9)
+            assert subvolume_layout(other.path(volume)) == NESTED
+        assert len(nesting.subvolume_ids(other.mount_point)) == 9
     finally:
         await other.delete()
 

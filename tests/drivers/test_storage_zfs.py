@@ -12,11 +12,14 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import base_mounted
-from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage import archive, base_mounted
+from lxdnode.drivers.storage.base import Driver, Kind, Volume
+from lxdnode.drivers.storage.stream_format import History
 from lxdnode.drivers.storage.zfs import cli, datasets
+from lxdnode.drivers.storage.zfs.backups import ZfsFormat
 from tests.harness.requirements import require_zfs
 from tests.harness.versions import ROOT
 from tests.harness.zfs import made, run
@@ -140,25 +143,31 @@ async def test_shared_data_is_sent_to_other_pool_once(tmp_path: Path) -> None:
         assert (other.path(C2) / "large").read_bytes() == large
 
 
-def packed(*files: Path) -> Path:
-    with tarfile.open(files[0].with_name("backup"), "w") as tarball:
-        for file in files:
-            tarball.add(file, file.name)
-    return files[0].with_name("backup")
+async def accept(_name: str) -> None:
+    """Validate nothing."""
+
+
+async def unpack(pool: Driver, files: list[Path], volumes: History) -> None:
+    backup = files[0].with_name("backup")
+    with tarfile.open(backup, "w") as tarball:
+        for file, name in zip(files, volumes, strict=True):
+            tarball.add(file, archive.stream_path(name))
+    await ZfsFormat(pool, backup.parent).unpack(volumes, (), backup, accept)
 
 
 async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> None:
     """A non-optimized import creates such volumes."""
-    volumes, copies = [SNAPSHOTS[0], C1], {"0": Volume(Kind.SNAPSHOT, "c2/s0"), "1": C2}
-    files = [tmp_path / name for name in copies]
+    volumes, copies = [SNAPSHOTS[0], C1], {"s0": Volume(Kind.SNAPSHOT, "c2/s0"), "": C2}
+    files = [tmp_path / f"{name}.bin" for name in copies]
     async with made(tmp_path, "line") as pool:
         for volume in volumes:
             await pool.create_volume(volume)
             async with pool.mounted(volume) as path:
                 (path / volume.kind).touch()
-        async with pool.temporary_clones(volumes, None) as spare:
-            await pool.save(spare, files)
-        await pool.unpack(packed(*files), copies)
+        async with ZfsFormat(pool, tmp_path).sending(dict(zip(copies, volumes, strict=True)), bool) as streams:
+            for stream, file in zip(streams, files, strict=True):
+                await stream.save(file)
+        await unpack(pool, files, copies)
         for copy in copies.values():
             async with pool.mounted(copy) as path:
                 assert [file.name for file in path.iterdir()] == [copy.kind]
@@ -176,5 +185,5 @@ async def test_backup_stream_with_properties_or_foreign_parent_is_rejected(tmp_p
         for options in (["-p"], ["-i", old]):
             run("sh", "-c", 'zfs send "$@" > "$0"', tmp_path / "stream", *options, new)
             with pytest.raises(DriverError, match="stream is not a plain ZFS stream"):
-                await pool.unpack(packed(tmp_path / "stream"), {"stream": C2})
+                await unpack(pool, [tmp_path / "stream"], {"": C2})
         assert await pool._list_volumes() == [C1]

@@ -46,6 +46,8 @@ class Btrfs(Dir, StreamingDriver):
     name: ClassVar[str] = "btrfs"
     version: ClassVar[str] = os.uname().release
     capabilities = Capabilities(quotas=True, optimized_images=True, subvolumes=True)
+    clones_volumes = True
+    stream_format = "btrfs"
 
     @cached_property
     def _file(self) -> Path:
@@ -247,6 +249,10 @@ class Btrfs(Dir, StreamingDriver):
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
         async with staging.staging_area(self) as area:
             await area.receive(volumes, chunks)
+
+    async def delete_leftovers(self) -> None:
+        await staging.delete_stale(self)
+        await trio.to_thread.run_sync(quotas.delete_stale_qgroups, self.mount_point)
 
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)

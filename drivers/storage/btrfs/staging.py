@@ -81,14 +81,10 @@ class StagingArea:
         await trio.to_thread.run_sync(subvolumes.delete, copy)
         await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # A rename can block; see `Dir.rename_volume`.
 
-    async def send(self, volumes: Sequence[Volume], *, flat: bool = False) -> AsyncGenerator[bytes, None]:
-        """Yield the `btrfs send` streams of volumes, incremental to snapshots kept from the last move if any.
-
-        Args:
-            flat: Convert nested subvolumes to directories, for a receiver that does not support them.
-        """
+    async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
+        """Yield the `btrfs send` streams of volumes, incremental to snapshots kept from the last move if any."""
         copies = await self.copy(volumes)
-        layout = await self.split(copies, lambda _layout: not flat)
+        layout = await self.split(copies, lambda _layout: True)
         bases = await trio.to_thread.run_sync(self._send_parents, volumes, copies)
         if any(layout):
             yield streams.encode_layout(layout)

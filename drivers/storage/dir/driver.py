@@ -5,7 +5,8 @@ Quotas need a file system that enforces project quotas. Existing data is never o
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
@@ -17,9 +18,10 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import inode_flags, project_quota
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage import block_volume_files, fsutil
 from lxdnode.drivers.storage.base import (
     DIRECTORIES,
+    NO_PROJECT_QUOTAS,
     POOLS,
     Capabilities,
     Driver,
@@ -43,7 +45,6 @@ _POOL_ENTRIES = {
 """What the top directory of a pool can contain, besides hidden files."""
 FULL_VOLUME_RATIO = 1.05
 """Usage, relative to the quota, that a full volume or a copy of it may have because of metadata."""
-NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
 
 
 class Dir(Driver):
@@ -54,6 +55,8 @@ class Dir(Driver):
 
     name: ClassVar[str] = "dir"
     version: ClassVar[str] = "1"
+    clones_volumes = False
+    content_types = ("filesystem", "block")
 
     @property
     def capabilities(self) -> Capabilities:
@@ -249,6 +252,19 @@ class Dir(Driver):
 
     async def has_volume(self, volume: Volume) -> bool:
         return await self._run_in_parent(volume, self.path(volume).is_dir)
+
+    @asynccontextmanager
+    async def disk(self, volume: Volume) -> AsyncIterator[Path]:
+        yield self.path(volume) / block_volume_files.FILE
+
+    async def disk_size(self, volume: Volume) -> int:
+        return await block_volume_files.current_size(self.path(volume))
+
+    async def grow_disk(self, volume: Volume) -> None:
+        await block_volume_files.grow(self.path(volume), block_volume_files.size_of(volume.config))
+
+    async def write_disk(self, volume: Volume, chunks: AsyncIterator[bytes]) -> None:
+        await block_volume_files.write(self.path(volume), chunks, max_size=block_volume_files.size_of(volume.config))
 
     async def configure_volume(self, volume: Volume) -> None:
         """Do nothing: volumes of this driver have no settings other than their size."""

@@ -1,51 +1,135 @@
-"""Read and write the ZFS send streams of LXD's optimized backups.
+"""Read and write the ZFS send streams of LXD's optimized backups and migrations.
 
-A backup holds one dataset at each of its snapshots: a full stream followed by incremental ones. This module validates
+They hold one dataset at each of its snapshots: a full stream followed by incremental ones. This module validates
 the streams and converts that snapshot chain into this driver's clones.
 """
 
+import re
 import struct
 import subprocess
 import uuid
-from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import archive, tar_transfer
+from lxdnode.drivers.storage import archive, fsutil, tar_transfer
+from lxdnode.drivers.storage.base import Freezer
+from lxdnode.drivers.storage.stream_format import (
+    Consumer,
+    Fetch,
+    Fits,
+    History,
+    Stream,
+    StreamFormat,
+    Subvolume,
+    Validate,
+    member_name,
+    write_backup_yaml,
+)
 from lxdnode.drivers.storage.zfs.cli import zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
+from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 from lxdnode.drivers.storage.zfs.streams import temporary_volume
 
 _HEADER = struct.Struct("=8xQQ8xIIQQ")
 """Stream header: magic number, version flags, dataset type, flags, and the GUIDs of its snapshot and of its base."""
 _MAGIC, _FILE_SYSTEM, _CLONE = 0x2F5BACBAC, 2, 1
 _STREAM_TYPE_MASK, _SINGLE = 3, 1
+_SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
+"""The snapshot names that can be part of the name of a ZFS snapshot."""
 
 
-async def unpack(datasets: Datasets, tarball: Path, names: Mapping[str, str]) -> None:
-    """Create datasets from the streams in an uncompressed backup tarball.
+class ZfsFormat(StreamFormat):
+    """ZFS send streams, which the kernel receives without validating the file system in them."""
 
-    Args:
-        names: Dataset name for each stream's path in the tarball, oldest first.
+    needs_trust = True
 
-    Raises:
-        DriverError: A stream is invalid. The caller must delete what was created.
-    """
-    chain, base = str(temporary_volume().path), 0
-    snapshots = [f"{datasets.path(chain)}@{uuid.uuid4().hex}" for _ in names]
-    try:
-        for (member, name), snapshot in zip(names.items(), snapshots, strict=True):
-            async with aclosing(archive.stream_member(tarball, member)) as blocks:
-                base = await _receive(blocks, member, snapshot, base)
-            await zfs("clone", snapshot, datasets.path(name))
-        await datasets.release_snapshots(snapshots)
-    finally:
-        with trio.CancelScope(shield=True):
-            await datasets.delete(chain)
+    @property
+    def _datasets(self) -> Datasets:
+        if not isinstance(self._pool, Zfs):
+            raise DriverError(
+                f'The backup contains ZFS send streams, but storage pool "{self._pool.pool}" is not a ZFS pool. '
+                "Select a ZFS pool, or export it again without --optimized-storage"
+            )
+        return self._pool.datasets
+
+    def can_migrate(self, snapshots: Iterable[str]) -> bool:
+        return all(map(_SNAPSHOT_NAME.fullmatch, snapshots))
+
+    @asynccontextmanager
+    async def sending(
+        self, volumes: History, fits: Fits, freezer: Freezer | None = None, description: bytes = b""
+    ) -> AsyncIterator[list[Stream]]:
+        pool = self._pool
+        copies = {name: temporary_volume() for name in volumes}
+        chain = next(iter(copies.values()))
+        taken: list[str] = []
+
+        async def prepare(name: str) -> list[str]:
+            """Give the first copy the files of the next one, and return the command that sends the difference."""
+            if taken:
+                async with pool.mounted(copies[name]) as source, pool.mounted(chain) as target:
+                    await fsutil.restore(source, target)
+            # After a migration, LXD keeps only the ZFS snapshots that are named like its own.
+            label = f"snapshot-{name}" if self.can_migrate([name]) else uuid.uuid4().hex
+            snapshot = f"{self._datasets.path(dataset_name(chain))}@{label}"
+            await zfs("snapshot", snapshot)
+            taken.append(snapshot)
+            return ["zfs", "send", *(["-i"] if len(taken) > 1 else []), *taken[-2:]]
+
+        async def read(name: str) -> AsyncGenerator[bytes, None]:
+            argv = await prepare(name)
+            async with command.running(*argv, name=f"sending {volumes[name]}", stdout=subprocess.PIPE) as process:
+                async for block in tar_transfer.blocks(process):
+                    yield bytes(block)
+
+        async def save(name: str, file: Path) -> None:
+            with archive.open_private(file) as descriptor:
+                await command.run(*await prepare(name), stdout=descriptor)
+
+        await pool.copy_volumes(list(volumes.values()), list(copies.values()), freezer=freezer)
+        try:
+            if description:
+                async with pool.mounted(copies[""]) as path:
+                    await write_backup_yaml(path, description)
+            yield [Stream(Subvolume("/", name), partial(read, name), partial(save, name)) for name in volumes]
+        finally:
+            with trio.CancelScope(shield=True):
+                await pool.delete_volumes(list(copies.values()))
+
+    async def receive(self, volumes: History, listed: Sequence[Subvolume], fetch: Fetch, validate: Validate) -> None:
+        datasets = self._datasets
+        chain = dataset_name(temporary_volume())
+        snapshots = {name: f"{datasets.path(chain)}@{uuid.uuid4().hex}" for name in volumes}
+        base = 0
+
+        async def receive_one(name: str, blocks: AsyncIterator[bytes]) -> None:
+            nonlocal base
+            base = await _receive(blocks, str(volumes[name]), snapshots[name], base)
+
+        try:
+            for name, volume in volumes.items():
+                await fetch(Subvolume("/", name), partial(receive_one, name))
+                await zfs("clone", snapshots[name], datasets.path(dataset_name(volume)))
+            await datasets.release_snapshots(snapshots.values())
+        finally:
+            with trio.CancelScope(shield=True):
+                await datasets.delete(chain)
+        for name, volume in volumes.items():
+            await self._pool.activate(volume)
+            await validate(name)
+
+    async def unpack(self, volumes: History, nested: Sequence[Subvolume], tarball: Path, validate: Validate) -> None:
+        async def fetch(subvolume: Subvolume, consume: Consumer) -> None:
+            async with aclosing(archive.stream_member(tarball, member_name(volumes, subvolume))) as blocks:
+                await consume(blocks)
+
+        await self.receive(volumes, (), fetch, validate)
 
 
 async def _receive(blocks: AsyncIterator[bytes], member: str, snapshot: str, base: int) -> int:
@@ -74,13 +158,7 @@ def _check(head: bytes, member: str, base: int) -> int:
     magic, form, kind, flags, identity, follows = _HEADER.unpack_from(head.ljust(_HEADER.size))
     if (magic, form & _STREAM_TYPE_MASK, kind, flags & _CLONE, follows) != (_MAGIC, _SINGLE, _FILE_SYSTEM, 0, base):
         raise DriverError(
-            f"{member} is not a plain ZFS stream based on the previous one in the backup. Export the "
-            "container again without --optimized-storage"
+            f"Cannot receive {member}: the stream is not a plain ZFS stream based on the previous one. Export again "
+            "without --optimized-storage, or copy with backups.trusted unset"
         )
     return int(identity)
-
-
-async def save(snapshot: str, base: str, file: Path) -> None:
-    """Write a snapshot's send stream to a new file, incremental from `base` unless that is ""."""
-    with archive.open_private(file) as descriptor:
-        await command.run("zfs", "send", *(("-i", base) if base else ()), snapshot, stdout=descriptor)

@@ -1,7 +1,6 @@
 """Storage pools on ZFS, with one child dataset per volume."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import ClassVar
@@ -15,9 +14,9 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.hardware import sysfs
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
-from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Freezer, Kind, Resources, StreamingDriver, Volume
+from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, StreamingDriver, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
-from lxdnode.drivers.storage.zfs import backups, lxd_layout, quotas, streams
+from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
 from lxdnode.drivers.storage.zfs.cli import BUSY, get, sync
 from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, Datasets
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
@@ -41,7 +40,10 @@ class Zfs(RecoverableDriver, StreamingDriver):
 
     name: ClassVar[str] = "zfs"
     version: ClassVar[str] = _MODULE.read_text().strip() if _MODULE.exists() else ""
-    capabilities = Capabilities(quotas=True, optimized_images=True, restore_deletes_newer=True)
+    capabilities = Capabilities(
+        quotas=True, optimized_images=True, restore_deletes_newer=True, quota_excludes_image=True
+    )
+    stream_format = "zfs"
     _max_description: ClassVar[int] = 8000
 
     @property
@@ -131,6 +133,10 @@ class Zfs(RecoverableDriver, StreamingDriver):
         await self.datasets.release_stale_snapshots()
         await self.datasets.collect_retired()
         await finish_replacements(self.datasets)
+
+    async def delete_leftovers(self) -> None:
+        for path in list(self.path(Volume(Kind.IMAGE, "")).glob(f"{streams.TEMPORARY}*")):
+            await self.delete_volume(Volume(Kind.IMAGE, path.name))
 
     async def reenable_quotas(self) -> None:
         await quotas.tighten(self.datasets.base)
@@ -227,45 +233,6 @@ class Zfs(RecoverableDriver, StreamingDriver):
         for volume in volumes:
             await self._expose(volume)
 
-    async def unpack(self, tarball: Path, volumes: Mapping[str, Volume]) -> None:
-        """Create volumes from the ZFS streams of an optimized backup. `volumes` is keyed by path in the tarball."""
-        await backups.unpack(
-            self.datasets, tarball, {member: dataset_name(volume) for member, volume in volumes.items()}
-        )
-        for volume in volumes.values():
-            await self._expose(volume)
-
-    @asynccontextmanager
-    async def temporary_clones(self, volumes: Sequence[Volume], freezer: Freezer | None) -> AsyncIterator[list[Volume]]:
-        """Yield temporary clones of the given volumes."""
-        copies = [streams.temporary_volume() for _ in volumes]
-        await self.copy_volumes(volumes, copies, freezer=freezer)
-        try:
-            yield copies
-        finally:
-            with trio.CancelScope(shield=True):
-                for copy in copies:
-                    await self.delete_volume(copy)
-
-    async def save(self, copies: Sequence[Volume], files: Sequence[Path]) -> None:
-        """Write one ZFS send stream per volume to `files`, for an optimized backup.
-
-        LXD's format needs incremental streams of a single dataset, so the first volume is overwritten with the contents
-        of each later one in turn and snapshotted.
-
-        Args:
-            copies: Temporary clones of the volumes to back up, oldest first.
-        """
-        line, base = copies[0], ""
-        async with AsyncExitStack() as stack:
-            for copy, file in zip(copies, files, strict=True):
-                if base:
-                    async with self.mounted(copy) as source, self.mounted(line) as target:
-                        await fsutil.restore(source, target)
-                [snapshot] = await stack.enter_async_context(self.datasets.temporary_snapshots(dataset_name(line)))
-                await backups.save(snapshot, base, file)
-                base = snapshot
-
     async def configure_volume(self, volume: Volume) -> None:
         await self.set_quota(volume, parse_size(volume.config.get("size", "")))
         await self._apply_record_size(volume, is_new=False)
@@ -277,8 +244,10 @@ class Zfs(RecoverableDriver, StreamingDriver):
         path = self.datasets.path(dataset_name(volume))
         await quotas.limit(path, size, use_refquota=use_refquota, reserve=reserve, force=force)
 
+    async def repair_quota(self, volume: Volume, size: int) -> None:
+        await self.set_quota(volume, size, force=True)
+
     async def applied_sizes(self) -> dict[Volume, int]:
-        """Return the size in bytes of each volume whose limits are known to be in effect."""
         base = self.datasets.base
         return {
             volume: quota.size

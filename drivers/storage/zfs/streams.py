@@ -20,17 +20,18 @@ from lxdnode.drivers.storage.zfs import quotas
 from lxdnode.drivers.storage.zfs.cli import dataset_of, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 
+TEMPORARY = ".streams-"
 _RECEIVE = 'while [ $# != 0 ]; do zfs receive -u ${1:+-o "origin=$1"} "$2" || exit; shift 2; done'
 """Receives one snapshot after another. Arguments are pairs of clone origin (or "") and snapshot name."""
 _TRAILER = b"\nquota "
-"""Starts the trailer. Unlike a header, that is ignored by members of earlier versions, which send none."""
+"""Starts the trailer."""
 _MAX_TRAILER = 256
 """Less than the last record of a ZFS stream, so that the content of a file is never taken for a trailer."""
 
 
 def temporary_volume() -> Volume:
     """Return a new temporary volume name for use during a transfer. The next daemon process deletes leftovers."""
-    return Volume(Kind.IMAGE, f".streams-{uuid.uuid4()}")
+    return Volume(Kind.IMAGE, f"{TEMPORARY}{uuid.uuid4()}")
 
 
 async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes, None]:

@@ -14,10 +14,10 @@ import yaml
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
+from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import Devices, Expanded, Snapshot
-from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.profiles import bounds
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.store.tables import View

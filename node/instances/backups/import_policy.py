@@ -12,8 +12,8 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS, default_process_limit
+from lxdnode.drivers.storage.registry import needs_trust
 from lxdnode.drivers.storage.snapshot_keys import max_per_hour
-from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.backups.format import BackupInstance, Index
 from lxdnode.node.instances.records import Devices, Expanded
@@ -140,7 +140,7 @@ def check_backup(view: View, project: str, index: Index, saved: Iterable[BackupI
             )
         )
         violations |= dict.fromkeys(_hook_environment_keys(view, project, part))
-    if index.optimized and index.backend == Zfs.name:
+    if index.optimized and needs_trust(index.backend):
         violations[_ZFS_STREAMS] = None
     if violations:
         raise NodeError(

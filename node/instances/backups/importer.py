@@ -19,7 +19,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.storage import archive
-from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
+from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
@@ -31,11 +32,10 @@ from lxdnode.node.instances.records import Devices, Snapshot, overlay
 from lxdnode.node.instances.source import BackupSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
-from lxdnode.node.migration.messages import MAX_SNAPSHOTS, Subvolume
+from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.uploads import Decompression, Upload
 from lxdnode.node.state import Node
-from lxdnode.node.storage.optimized_transfer import BACKEND
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
@@ -200,13 +200,28 @@ async def _check_privileges(
             raise
 
 
+async def check_volume_streams(view: View, tarball: Tarball, plain: Path, *, is_trusted: bool) -> None:
+    """Raise Forbidden if the send streams in a custom volume's backup could attack the host or evade a limit."""
+    try:
+        tarball.check_unsigned()
+        if tarball.index.optimized and needs_trust(tarball.index.backend) and not is_trusted:
+            raise Forbidden(
+                "The backup has ZFS send streams, which the kernel trusts, and is not an unmodified export of this "
+                'cluster. If you trust its author, import it again after "lxc config set backups.trusted true"'
+            )
+    except Forbidden:
+        key = signing.get_key(view)
+        if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):
+            raise
+
+
 async def _read_nested_subvolumes(tarball: Tarball) -> tuple[Subvolume, ...]:
     """Return the nested subvolumes of an optimized backup.
 
     Raises:
         NodeError: The backup was made by a storage driver whose send streams are not supported.
     """
-    if tarball.index.backend not in (BACKEND, Zfs.name):
+    if tarball.index.backend not in STREAM_FORMATS:
         raise NodeError(
             f'The backup of {tarball.index.name} is optimized for storage driver "{tarball.index.backend}", '
             "which is not supported for import. Export the container again without --optimized-storage"

@@ -12,11 +12,10 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.storage.base import BACKUP_YAML
+from lxdnode.drivers.storage.base import BACKUP_YAML, Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
-from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node.errors import error_message
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import format as backup_format
@@ -176,12 +175,12 @@ class RecoveryWriter:
                 for key, snapshot in snapshots_db.list_snapshots(view, id).items():
                     wanted[to_driver_snapshot(key)] = (volume, snapshot)
         driver = self._storage.driver_of(pool)
-        if isinstance(driver, Dir):
-            await self._write_description_files(pool_id, pool, driver, wanted)
-        elif isinstance(driver, RecoverableDriver):
+        if isinstance(driver, RecoverableDriver):
             await self._store_descriptions(pool_id, pool, driver, wanted, ids)
+        else:
+            await self._write_description_files(pool_id, pool, driver, wanted)
 
-    async def _write_description_files(self, pool_id: str, pool: Pool, driver: Dir, wanted: _Records) -> None:
+    async def _write_description_files(self, pool_id: str, pool: Pool, driver: Driver, wanted: _Records) -> None:
         described = self._described.pop(pool_id, {})
 
         def write() -> None:

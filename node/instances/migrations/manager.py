@@ -4,7 +4,7 @@ This module converts between containers and migration messages. The wire protoco
 """
 
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -16,7 +16,6 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import number
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage.base import Freezer
-from lxdnode.drivers.storage.btrfs import streams as btrfs
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
@@ -24,20 +23,19 @@ from lxdnode.node.instances.intents import check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migration_sink import FINAL, InstanceSink
 from lxdnode.node.instances.moves.live_cutover import live_cutover
-from lxdnode.node.instances.records import STOPPED, Instance, Snapshot, expand
+from lxdnode.node.instances.records import STOPPED, Snapshot, expand
 from lxdnode.node.instances.refresh import Refreshes
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.source import MigrationSource
 from lxdnode.node.instances.validation import find_profiles_for_create
 from lxdnode.node.migration import messages
-from lxdnode.node.migration.messages import LIVE, STATELESS, Header, Subvolume
+from lxdnode.node.migration.messages import LIVE, STATELESS, Header
 from lxdnode.node.migration.session import (
     LIVE_SOCKET_NAMES,
     SOCKET_NAMES,
-    BtrfsSource,
-    Fits,
     MigrationSockets,
     ProgressCallback,
+    StreamSource,
     VolumeToSend,
     abort,
     freeze_timeout,
@@ -100,6 +98,7 @@ class Migrations:
         on_reserved: Callable[[], None],
         live_migration: bool,
         with_checkpoints: bool,
+        is_admin: bool = False,
     ) -> None:
         """Create a container from an incoming migration, and start it if it was moved while running.
 
@@ -119,6 +118,7 @@ class Migrations:
             on_reserved,
             live_migration,
             with_checkpoints,
+            is_admin,
         )
         with self._containers.transfers.incoming(id):
             await self._containers.create(id, wanted, MigrationSource(sink=sink), operation, requestor)
@@ -238,27 +238,10 @@ class Migrations:
 
     def _optimized_transfer(
         self, view: View, id: str, container_only: bool, freeze: Freezer | None
-    ) -> BtrfsSource | None:
-        """Return the parameters for a btrfs-optimized transfer, or None if the container's pool does not
-        support one.
-        """
+    ) -> StreamSource | None:
         container = expand(view, id).container
-        if not self._storage.streams.supports_migration(container.pool):
-            return None
         names = [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
-        opened = partial(self._streams, container, names, freeze)
-        return BtrfsSource(
-            opened, container.qualified_name, self._storage.driver(container.pool).config.get("rsync.bwlimit", "")
-        )
-
-    @asynccontextmanager
-    async def _streams(
-        self, container: Instance, snapshots: list[str], freeze: Freezer | None, fits: Fits
-    ) -> AsyncIterator[list[tuple[Subvolume, AsyncGenerator[bytes, None]]]]:
-        async with self._storage.streams.readonly_copies(
-            container.pool, container.qualified_name, snapshots, fits, freeze
-        ) as copies:
-            yield [(item, btrfs.send(path, base)) for item, path, base in copies]
+        return self._storage.streams.migration_source(container.pool, container.qualified_name, names, freeze)
 
     @asynccontextmanager
     async def _items(

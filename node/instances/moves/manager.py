@@ -271,14 +271,14 @@ class Moves:
             async with self._storage.mounted(container.pool, container.qualified_name) as volume:
                 await live_sync.send(volume, socket, is_last=is_last)
 
-    def stream_optimized(self, id: str, move: str, last: str, nested: bool) -> AsyncIterator[bytes]:
+    def stream_optimized(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
         """Return the btrfs or ZFS send streams of a moving container and its snapshots.
 
-        See `TransferSpec` for `move`, `last` and `nested`.
+        See `TransferSpec` for `move` and `last`.
         """
         container = self._get_outgoing(id)
         spec = TransferSpec(
-            id, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), move, last, nested
+            id, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), move, last
         )
         return self._report_failure(id, self._storage.streams.send(spec))
 

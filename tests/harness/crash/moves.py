@@ -30,7 +30,7 @@ FILES = (
     *COMMON,
     *(f"node/instances/moves/{name}.py" for name in ("live_sync", "inflight")),
     "node/storage/optimized_transfer.py",
-    *(f"drivers/storage/btrfs/{name}.py" for name in ("send_parents", "staging", "streams")),
+    *(f"drivers/storage/btrfs/{name}.py" for name in ("replicas", "staging", "streams")),
     "drivers/storage/tar_transfer.py",
 )
 SOURCE, TARGET = "source", "target"
