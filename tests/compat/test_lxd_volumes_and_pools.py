@@ -1,7 +1,6 @@
 """Backups of custom volumes between LXD 5.0.2 and lxd-node, squashfs, and the recovery of pools that LXD wrote."""
 
 import os
-from tests.harness.requirements import require_zfs
 from functools import partial
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import pytest
 from tests.harness.daemons import Daemon
 from tests.harness.lxd import InteropPair
 from tests.harness.refresh import read, snapshots, write
+from tests.harness.requirements import require_zfs
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,9 @@ def test_volume_backup_is_imported(
 
 
 @pytest.mark.parametrize("driver", ["btrfs", pytest.param("zfs", marks=pytest.mark.lab)])
-def test_optimized_volume_backup_is_small_and_round_trips(peers: dict[str, Daemon], tmp_path: Path, driver: str) -> None:
+def test_optimized_volume_backup_is_small_and_round_trips(
+    peers: dict[str, Daemon], tmp_path: Path, driver: str
+) -> None:
     if driver == "zfs":
         require_zfs()
     lxd = peers["lxd"]

@@ -1,12 +1,11 @@
 """The storage driver conformance suite, run against every driver that this host supports."""
 
-import trio
-from dataclasses import replace
 import os
 import stat
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest

@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive, base_mounted
