@@ -27,11 +27,12 @@ from lxdnode.drivers import cpu_work
 from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node import garbage_collector, logging, systemd
-from lxdnode.node.cluster import health, resync, upgrade, voters
+from lxdnode.node.background import background_tasks
+from lxdnode.node.cluster import resync, voters
 from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.orphans import Orphans
-from lxdnode.node.cluster.raft_supervisor import RaftSupervisor, RaftTask
+from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, Unavailable, first_exception
@@ -44,7 +45,6 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.availability import policy as failover_policy
-from lxdnode.node.instances.failover import monitor as failover_monitor
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.local_state import LocalState
@@ -56,7 +56,6 @@ from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
-from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
@@ -66,6 +65,7 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.applied_index import read_watermark
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import Task
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.trio_util import run_until
@@ -146,12 +146,7 @@ class _Daemon:
                 )
                 parts = self._build_services(node, sessions, network)
                 server = Server(create_app(parts), http11.serve)
-                sessions.tasks = (
-                    *_followers(parts),
-                    *(partial(self._on_host, follower) for follower in _host_followers(parts)),
-                    server.close_revoked,
-                    partial(debug.follow, node),
-                )
+                sessions.tasks = (parts.containers.runner.lease.run, partial(self._run_tasks, parts, server))
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
@@ -261,9 +256,13 @@ class _Daemon:
             await parts.containers.boot.done.wait()
             self._notifier.send("STATUS=Running")
 
-    async def _on_host(self, follower: RaftTask, own: RaftNode) -> None:
-        await self._host_may_change.wait()
-        await follower(own)
+    async def _run_tasks(self, parts: Services, server: Server, raft: RaftNode) -> None:
+        tasks = (
+            *background_tasks(parts, raft, self._host_may_change),
+            Task("revocations", partial(server.close_revoked, raft)),
+            Task("debug-server", partial(debug.follow, parts.node, raft)),
+        )
+        await parts.node.tasks.run(raft, tasks)
 
     async def _record_start(
         self, node: Node, recorded: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -331,56 +330,6 @@ def _admit(tx: Tx) -> None:
     """Check the rules that hold for every transaction, whichever request it comes from."""
     admission.check_transaction(tx)
     failover_policy.check_transaction(tx)
-
-
-def _followers(parts: Services) -> tuple[RaftTask, ...]:
-    """Return the background tasks that react to database changes and need not wait for host setup."""
-    node = parts.node
-    return (
-        partial(parts.events.follow, parts.history),
-        parts.feeds.run,
-        parts.history.maintain,
-        parts.departure.watch_removal,
-        parts.cluster.removals.run_cleanup,
-        partial(voters.run, node, parts.cluster.removals),
-        partial(upgrade.run, node),
-        node.members.send_reports,
-        parts.containers.runner.lease.run,
-        partial(failover_monitor.run, node),
-        health.watch_clocks,
-        partial(health.watch_presence, node),
-        partial(resync.persist_membership, node.local_state),
-        parts.endpoints.warn_about_expiry,
-        parts.warnings.run,
-        parts.containers.launches.run,
-        parts.endpoints.rotate_shared_key,
-        ReconcileLoop(parts.endpoints.reconcilers()).run,
-        node.deletion_retries.run,
-    )
-
-
-def _host_followers(parts: Services) -> tuple[RaftTask, ...]:
-    """Return the background tasks that change pools, networks, images or containers on this host."""
-    resources = (parts.storage, parts.networks, parts.images, parts.containers)
-    return (
-        ReconcileLoop([reconciler for resource in resources for reconciler in resource.reconcilers()]).run,
-        partial(parts.storage.usage_monitor.watch, parts.node.ready),
-        parts.storage.health.run,
-        parts.updates.run,
-        parts.image_replicator.run,
-        parts.storage.finalize_abandoned,
-        parts.storage.volumes.snapshots.expire,
-        parts.storage.backups.expire,
-        parts.storage.scheduler.run,
-        parts.containers.scheduler.run,
-        parts.containers.failover.run,
-        parts.containers.recovery_writer.run,
-        parts.storage.streams.move_cache.expire,
-        parts.networks.finalize_abandoned,
-        parts.networks.sync_static_leases,
-        parts.networks.fan_names.run,
-        partial(parts.networks.repairs.run, parts.containers.runner),
-    )
 
 
 def _manage_disk_reserve(path: Path) -> None:

@@ -21,6 +21,7 @@ from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import TaskRunner
 from lxdnode.node.tls.crl import read_revoked_serials
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft.node import RaftNode
@@ -148,6 +149,7 @@ class Node:
     server_keypair: KeyPair
     operations: Operations
     locks: Locks = field(default_factory=Locks)
+    tasks: TaskRunner = field(default_factory=TaskRunner)
     deletion_retries: DeletionRetries = field(default_factory=DeletionRetries)
     ready: trio.Event = field(default_factory=trio.Event)
     shutdown: trio.Event = field(default_factory=trio.Event)

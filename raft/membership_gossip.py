@@ -71,8 +71,8 @@ class MembershipGossip:
         return dismissed
 
     def on_greeting(self, member: int, hello: Message) -> None:
-        """Record a peer's list of removed members and member keys. Older versions send no keys."""
-        self._removed_by_peer[member], self._keys[member] = frozenset(hello["members"]), hello.get("keys", {})
+        """Record a peer's list of removed members and member keys."""
+        self._removed_by_peer[member], self._keys[member] = frozenset(hello["members"]), hello["keys"]
         self._reported_removed |= self._removed_by_peer[member]
 
     def is_reported_removed(self, member: int) -> bool:
@@ -124,7 +124,7 @@ class MembershipGossip:
         """Record contact with `member`, and return whether enough peers have been heard to end the startup wait.
 
         A majority is not enough at first: of three voters, this member and a removed one form a majority. A peer's
-        first message lists the removed members; from older versions, any message counts.
+        first message lists the removed members.
         """
         self._heard_from.add(member)
         members, own = self._journal.members, self._journal.identity.member

@@ -67,7 +67,7 @@ async def add_certificate(request: ApiRequest) -> Response:
 
     def add(tx: Tx) -> str:
         check(tx)
-        ids = certificate_db.project_ids(tx, body.restricted, body.projects)
+        ids = certificate_db.project_ids(tx, body.projects)
         return certificate_db.add(tx, der, name, body.type, restricted=body.restricted, projects=ids.values())
 
     return created(_url(await request.transact(add)))
@@ -110,7 +110,7 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
     id = ownerless_id()
 
     def issue(tx: Tx) -> Token:
-        issued = msgspec.structs.replace(token, projects=certificate_db.project_ids(tx, body.restricted, body.projects))
+        issued = msgspec.structs.replace(token, projects=certificate_db.project_ids(tx, body.projects))
         tokens.issue(tx, id, issued)
         return issued
 

@@ -17,12 +17,10 @@ from lxdnode.node.auth.identity import Caller
 from lxdnode.node.auth.records import LOGINS, Login
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 LINK_LIFETIME = 3600.0
 """Seconds for which a link can be used."""
-_SCHEMA_VERSION = 4
 _MAX_PER_AUTHOR = 100
 _LOCAL = "local-"
 INVALID_LINK = 'This login link is invalid, has expired or has been used. Get a new one with "lxd-node ui"'
@@ -119,9 +117,8 @@ def create(tx: Tx, caller: Caller, token: str, session_until: float) -> Login:
     """Record a login link for a caller, and delete the expired logins.
 
     Raises:
-        Invalid: The caller has too many logins, or some members run an older release.
+        Invalid: The caller has too many logins.
     """
-    require_schema_version(tx, _SCHEMA_VERSION, "Browser logins")
     own = 0
     for id, other in list(tx.peek.all(LOGINS)):
         if unexpired(other):

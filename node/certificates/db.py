@@ -11,8 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
-from lxdnode.node.projects.records import SCHEMA_VERSION, get_project, project_id
-from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.projects.records import get_project, project_id
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
@@ -91,17 +90,13 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
     return matches[0]
 
 
-def project_ids(tx: Tx, restricted: bool, names: Iterable[str]) -> dict[str, str]:
-    """Validate the restriction of a certificate or token, and return the IDs of its projects by name.
+def project_ids(tx: Tx, names: Iterable[str]) -> dict[str, str]:
+    """Return the IDs of the projects of a certificate or token, by name.
 
     Raises:
         NotFound: One of the projects does not exist.
-        Invalid: Some members would ignore the restriction and grant full access.
     """
-    ids = {name: str(project_id(tx, get_project(tx, name).name)) for name in names}
-    if restricted or ids:
-        require_schema_version(tx, SCHEMA_VERSION, "Restricted certificates")
-    return ids
+    return {name: str(project_id(tx, get_project(tx, name).name)) for name in names}
 
 
 def add(
@@ -127,7 +122,7 @@ def change(tx: Tx, fingerprint: str, name: str, kind: str, restricted: bool, pro
     if kind != record.type:
         check_type(kind)
         raise Invalid("The certificate type cannot be changed: remove the certificate and add it again")
-    ids = sorted(project_ids(tx, restricted, projects).values())
+    ids = sorted(project_ids(tx, projects).values())
     table = CERTIFICATES if tx.get(CERTIFICATES, full) else METRICS_CERTIFICATES
     tx.put(table, full, msgspec.structs.replace(record, name=name, restricted=restricted, projects=ids))
 

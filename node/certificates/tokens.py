@@ -20,7 +20,6 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import RUNNING, STATUSES
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Table, Tx, View
 from lxdnode.node.timeutil import to_datetime
 
@@ -68,12 +67,11 @@ def issue_for_join(tx: Tx, id: str, token: Token) -> None:
     """Store a new join token in place of any other for the same member name.
 
     Raises:
-        NodeError: The name is invalid or in use, or some members run an older release.
+        NodeError: The name is invalid or in use.
     """
     member_db.check_name(token.name)
     if any(member.name == token.name for member in member_db.members(tx)):
         raise AlreadyExists(f'The cluster already has a member named "{token.name}"')
-    require_schema_version(tx, 4, "Join tokens")
     for other_id, other in list(tx.all(JOIN_TOKENS)):
         if other.name == token.name:
             tx.delete(JOIN_TOKENS, other_id)

@@ -10,15 +10,13 @@ from lxdnode.node.members.db import find_member, pins
 from lxdnode.node.members.join_request import JoinPayload
 from lxdnode.node.members.records import Member
 from lxdnode.node.store.tables import View
-from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
 
 class PeerInfo(msgspec.Struct):
     """Address and keys of a cluster member, for a server that has not received the database yet.
 
     Attributes:
-        proves: The member authenticates with its own key rather than the cluster certificate. The first release omits
-            this.
+        proves: Tells members of schema version 4 to accept only these keys.
         next_fingerprint: Its new key during a rotation, which may be in use long before the rotation is recorded as
             complete.
     """
@@ -26,25 +24,13 @@ class PeerInfo(msgspec.Struct):
     number: int
     address: str
     fingerprint: str
-    proves: bool = False
+    proves: bool = True
     next_fingerprint: str = ""
 
     @property
     def keys(self) -> set[str]:
         """The fingerprints of the member's own keys."""
         return {self.fingerprint, self.next_fingerprint} - {""}
-
-    def pins(self, cluster_certificate: str) -> set[str]:
-        """Return the certificate fingerprints to accept when connecting to this member.
-
-        Args:
-            cluster_certificate: The cluster certificate in PEM format, or "".
-        """
-        return (
-            self.keys
-            if self.proves or not cluster_certificate
-            else {*self.keys, fingerprint_of_pem(cluster_certificate)}
-        )
 
 
 class JoinResponse(msgspec.Struct):
@@ -64,28 +50,23 @@ class JoinResponse(msgspec.Struct):
 def peer_infos(members: list[Member]) -> list[PeerInfo]:
     """Return the addresses and keys with which a joining server connects to and authenticates the given members."""
     return [
-        PeerInfo(member.number, member.address, member.fingerprint, member.presents_own_key, member.next_fingerprint)
+        PeerInfo(member.number, member.address, member.fingerprint, next_fingerprint=member.next_fingerprint)
         for member in members
     ]
 
 
-def resolve_member(
-    view: View, peers: Iterable[PeerInfo], cluster_certificate: str, number: int
-) -> tuple[str, set[str]]:
+def resolve_member(view: View, peers: Iterable[PeerInfo], number: int) -> tuple[str, set[str]]:
     """Return (address, accepted fingerprints) of a member, from its record or else from `peers`.
 
     Args:
         view: Must be empty or at least as recent as `peers`. A database that is catching up shows old addresses and
             keys.
         peers: The members as reported by the cluster.
-        cluster_certificate: The cluster certificate in PEM format.
     """
     member = find_member(view, number)
     if member is not None:
-        return member.address, pins(view, member)
-    return next(
-        ((peer.address, peer.pins(cluster_certificate)) for peer in peers if peer.number == number), ("", set())
-    )
+        return member.address, pins(member)
+    return next(((peer.address, peer.keys) for peer in peers if peer.number == number), ("", set()))
 
 
 ResourceConfigs = Mapping[str, tuple[str, Mapping[str, str]]]

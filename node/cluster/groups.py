@@ -12,7 +12,6 @@ from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, ClusterG
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS, Project
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 _UNEDITED_DEFAULT = ClusterGroup(description="Default cluster group")
@@ -106,7 +105,6 @@ def _check_new_name(view: View, name: str) -> None:
 
 
 def _put(tx: Tx, name: str, description: str) -> None:
-    require_schema_version(tx, 4, "Cluster groups")
     tx.put(CLUSTER_GROUPS, name, ClusterGroup(description=description))
 
 

@@ -161,7 +161,7 @@ class Join:
         view = View(self._session.log.state if self._session else State())
         if find_member(view, accepted.number) is None:
             view = View(State())
-        return resolve_member(view, accepted.members, accepted.certificate, number)
+        return resolve_member(view, accepted.members, number)
 
     async def _catch_up(self, joining: RaftNode) -> None:
         with trio.move_on_after(CATCH_UP_TIMEOUT) as scope:

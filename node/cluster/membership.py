@@ -122,7 +122,7 @@ class Membership:
         def rule(tx: Tx) -> JoinResponse:
             check(tx)
             wanted = Member(
-                proves_of=0 if joiner.proves else -1,
+                proves_of=0,
                 number=0,
                 name=joiner.name,
                 address=joiner.address,

@@ -29,6 +29,7 @@ from lxdnode.node.networks.records import FORWARDS, NETWORKS
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.store.schema_version import check_not_too_old
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
@@ -341,11 +342,13 @@ class Recovery:
 
 
 def _read(backup: bytes) -> Contents:
-    """Parse a database backup, or raise Invalid if it is damaged."""
+    """Parse a database backup, or raise Invalid if it is damaged or too old."""
     try:
-        return recovery.read_backup(backup)
+        contents = recovery.read_backup(backup)
     except CorruptionError as error:
         raise Invalid(str(error)) from error
+    check_not_too_old(contents.state, "The backup")
+    return contents
 
 
 def _dropped(tx: Tx) -> list[str]:

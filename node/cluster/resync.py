@@ -5,7 +5,6 @@ refuses to start instead, because no other server has its data.
 """
 
 from functools import partial
-from math import inf
 from pathlib import Path
 from urllib.parse import quote
 
@@ -21,9 +20,7 @@ from lxdnode.node.http.connection import request
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members.db import is_clustered, members
 from lxdnode.node.members.peers import dial_member, dial_raft
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store.tables import View
-from lxdnode.node.tls import keypair
 from lxdnode.node.trio_util import run_until
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.node import RaftNode
@@ -39,19 +36,13 @@ _MAX_RESPONSE_SIZE = 256 << 10
 """Maximum response size in bytes, enough for 1000 members. Decoding a huge malicious response would time out the
 others.
 """
-WRITE_RETRY_INTERVAL = 10.0
-"""Seconds between attempts to write the member list after a disk error."""
 DAMAGED_DIRECTORY = "raft.damaged"
 """Name of the directory in which the damaged database is kept for inspection."""
 _DISPUTED = "the members contradict each other: disconnect any server that was removed, and restart this one"
 
 
 class SavedMembership(msgspec.Struct, frozen=True):
-    """Local state file with this server's cluster identity and the list of all members, including itself.
-
-    The first release omits the server itself, so after a downgrade it sees a difference and rewrites the file. It must,
-    because the file lists each member's own TLS key, whereas members of that release present the cluster's key.
-    """
+    """Local state file with this server's cluster identity and the list of all members, including itself."""
 
     identity: Identity
     members: list[PeerInfo]
@@ -63,7 +54,7 @@ class ResyncResponse(msgspec.Struct, frozen=True):
     Attributes:
         term: Raft term at which the new log may begin.
         index: Raft index at which the new log may begin.
-        members: The other members at that point. The first release does not send them.
+        members: The other members at that point.
     """
 
     identity: Identity
@@ -72,21 +63,8 @@ class ResyncResponse(msgspec.Struct, frozen=True):
     members: list[PeerInfo] = []
 
 
-async def persist_membership(local_state: LocalState, raft: RaftNode) -> None:
-    """Save the member list to a local state file whenever it changes, until cancelled."""
-    async with raft.watch(MEMBERS.name) as changes:
-        while True:
-            pause = inf
-            try:
-                await _save_membership(local_state, raft)
-            except OSError as error:  # A full disk must not crash the daemon.
-                logger.warning("failed to save the list of cluster members, will retry", error=str(error))
-                pause = WRITE_RETRY_INTERVAL
-            with trio.move_on_after(pause):
-                await anext(changes)
-
-
-async def _save_membership(local_state: LocalState, raft: RaftNode) -> None:
+async def save_membership(local_state: LocalState, raft: RaftNode) -> None:
+    """Save the member list to a local state file, if it has changed."""
     view, identity = View(raft.state), raft.identity
     if not is_clustered(view):
         await local_state.delete(KIND, NAME)
@@ -120,8 +98,6 @@ class Resync:
         self._last_warning: dict[int, str] = {}
         self._start: ResyncResponse
         self._session: RaftSession | None = None
-        pair = keypair.load(directory, "cluster")
-        self._cluster_certificate = pair.certificate if pair else ""
 
     async def run(self, cause: Exception) -> RaftNode:
         """Resynchronize, and return a Raft node that has everything committed before the resynchronization began.
@@ -219,15 +195,12 @@ class Resync:
             start, str
         ):  # Repeat if the other member was behind. `REQUEST_TIMEOUT` bounds a malicious one.
             start = await self._report_loss(other, start)
-        if start is None or start.members:
-            return start
-        # The first release sends no member list, and other members may have been downgraded to it too.
-        return replace(start, members=[replace(member, proves=False) for member in self._membership.members])
+        return start
 
     async def _report_loss(self, other: PeerInfo, incarnation: str) -> ResyncResponse | str | None:
         """Report the database loss to one member, and return its response. None means that this server was removed."""
         path = f"/internal/cluster/refetch?life={quote(incarnation, safe='')}"
-        stream = await dial_member(self._directory, other.address, other.pins(self._cluster_certificate))
+        stream = await dial_member(self._directory, other.address, other.keys)
         try:
             response = await request(stream, "POST", path, limit=_MAX_RESPONSE_SIZE)
         finally:
@@ -244,4 +217,4 @@ class Resync:
         """
         state = self._session.log.state if self._session else State()
         view = View(state if state.index >= self._start.index else State())
-        return resolve_member(view, self._start.members, self._cluster_certificate, number)
+        return resolve_member(view, self._start.members, number)

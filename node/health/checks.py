@@ -49,6 +49,7 @@ CHECKS: dict[str, Check] = {
     "project-limits": _in_thread(project_checks.check_limits),
     "project-budgets": _in_thread(project_checks.check_budgets),
     "networks": resource_checks.check_networks,
+    "background-tasks": resource_checks.check_tasks,
     "lxcfs": _in_thread(host_checks.check_lxcfs),
     "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),
     "programs": _in_thread(host_checks.check_programs),

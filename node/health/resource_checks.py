@@ -132,3 +132,13 @@ def _blockers(bridge: Bridge, rules: firewall.Ruleset) -> Iterator[Finding]:
         is_off = text(Path("/proc/sys", *sysctl.split("."))) == "0"
         if is_off and not is_false(config.get(f"ipv{version}.routing")):
             yield blocked(f"{sysctl}=0", f"Run: sysctl -w {sysctl}=1, and remove the setting from /etc/sysctl.d")
+
+
+async def check_tasks(context: Context) -> list[Finding]:
+    """Check for background tasks whose last attempt has failed."""
+    remedy = "Fix the cause; the daemon keeps retrying. Its log is in: journalctl -u lxd-node"
+    return [
+        Finding("Background task failed", "moderate", f'Task "{name}" failed: {error}', remedy, name)
+        for name, status in context.require_daemon().node.tasks.statuses.items()
+        for error in list(status.errors.values())[:1]
+    ]

@@ -23,8 +23,6 @@ from lxdnode.node.members.db import name_of
 logger = structlog.get_logger(__name__)
 
 Status = Literal["new", "acknowledged", "resolved"]
-_INTERVAL = 300.0
-"""Seconds between background checks. They record problems that are gone before anyone lists the warnings."""
 _KEEP_RESOLVED = timedelta(days=1)
 _KIND, _NAME = "warnings", "all"
 
@@ -62,11 +60,9 @@ class Warnings:
         self._checking, self._saving = trio.Lock(), trio.Lock()
         self._checked_at, self._report = -math.inf, Report()
 
-    async def run(self, _raft: object) -> None:
-        """Run the checks periodically, until cancelled."""
-        while True:
-            await trio.sleep(_INTERVAL)
-            await self.check()
+    async def poll(self) -> None:
+        """Run the checks in the background, to record problems that are gone before anyone lists the warnings."""
+        await self.check()
 
     async def check(self) -> Report:
         """Run the checks, update the warnings, and return the report. Callers that have to wait share the next run."""
@@ -157,7 +153,7 @@ class Warnings:
         return min(owners)
 
     async def _query_peers(self, path: str) -> dict[int, Any]:
-        """Return the successful responses of the other reachable members. Older ones do not know these paths."""
+        """Return the successful responses of the other reachable members."""
         responses: dict[int, Any] = {}
 
         async def query(member: int) -> None:

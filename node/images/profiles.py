@@ -15,13 +15,11 @@ from lxdnode.node.profiles.records import DEFAULT, PROFILES
 from lxdnode.node.projects.records import (
     IMAGES_FEATURE,
     PROFILES_FEATURE,
-    SCHEMA_VERSION,
     effective_project,
     names_of_ids,
     project_id,
     project_not_found,
 )
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -48,7 +46,6 @@ def replace(tx: Tx, project: str, prefix: str, profiles: Sequence[str]) -> None:
     fingerprint, image = db.find(tx, image_project, prefix)
     if list(profiles) == names(tx, project, image):
         return
-    require_schema_version(tx, SCHEMA_VERSION, "Image profiles")
     owner = effective_project(tx, project, PROFILES_FEATURE)
     if (owner_id := project_id(tx, owner)) is None:
         raise project_not_found(owner)

@@ -23,8 +23,6 @@ from lxdnode.node.store.tables import View
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
-_SCHEMA_VERSION = 4
-"""Members that support only earlier schema versions do not replicate images."""
 _WAIT = 5.0
 """Seconds that an import or deletion waits for the other members. They continue afterwards."""
 _FIRST_RETRY, _LAST_RETRY = 2.0, 300.0
@@ -39,7 +37,6 @@ class Shortfall:
         online = [member for member in node.members.online() if not is_witness(view, member.number)]
         self._online = {member.number for member in online}
         self._suppliers = {member.number for member in node.members.online()}
-        self._able = {member.number for member in online if member.supported_schema_version >= _SCHEMA_VERSION}
         copies = node.settings.number(IMAGE_COPIES)
         self._copies = len(online) if copies < 0 else copies
 
@@ -59,9 +56,12 @@ class Shortfall:
             return settings.evacuated, domains.count(settings.failure_domain), tiebreaker
 
         while (
-            suppliers and len(holders) < self._copies and self._able - holders and not db.is_deleted(view, fingerprint)
+            suppliers
+            and len(holders) < self._copies
+            and self._online - holders
+            and not db.is_deleted(view, fingerprint)
         ):
-            chosen.append(min(self._able - holders, key=rank))
+            chosen.append(min(self._online - holders, key=rank))
             holders.add(chosen[-1])
         return chosen
 
@@ -76,7 +76,6 @@ class ImageReplicator:
 
     async def run(self, raft: RaftNode) -> None:
         """Fetch images whenever they, the members or the settings change, until cancelled."""
-        await self._node.ready.wait()
         async with trio.open_nursery() as nursery, raft.watch(*_TRIGGERS) as changes:
             nursery.start_soon(self._fetch_when_needed)
             async for _ in changes:

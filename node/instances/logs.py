@@ -26,7 +26,6 @@ from lxdnode.node.store.tables import NAMES, View, names_group
 logger = structlog.get_logger(__name__)
 
 _HOUR = 3600.0
-_EXPIRY_INTERVAL = 24 * _HOUR
 _MAX_FILE_AGE = 48 * _HOUR
 _MAX_ORPHAN_AGE = 24 * _HOUR
 _KEPT_FILE = "lxc.conf"
@@ -84,16 +83,10 @@ class LogBudget:
             self._used[project] = needed
 
 
-async def expire_periodically(node: Node) -> None:
-    """Remove expired container logs once a day, until cancelled."""
-    while True:
-        known = {
-            container.qualified_name
-            for _, container in node.store.view().all(CONTAINERS)
-            if container.member == node.member
-        }
-        await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
-        await trio.sleep(_EXPIRY_INTERVAL)
+async def remove_expired(node: Node) -> None:
+    """Remove the expired logs of this member's instances."""
+    known = {one.qualified_name for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
+    await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
 
 
 def expire(logs: Path, known: Collection[str], now: float) -> None:

@@ -6,7 +6,7 @@ import trio
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances import db, logs
+from lxdnode.node.instances import db
 from lxdnode.node.instances.autostart import Autostart
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
@@ -21,7 +21,6 @@ from lxdnode.node.instances.migrations.manager import Migrations
 from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.placement import Launches
 from lxdnode.node.instances.profile_changes import ProfileChanges
-from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.instances.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.refresh import Refreshes
@@ -57,7 +56,7 @@ class InstanceManager:
         )
         self.snapshots = Snapshots(node, storage, self.lifecycle)
         self.backups = Backups(node, storage, self.runner)
-        self.scheduler = Scheduler(node, self.snapshots, self.backups, self.runner.start_task)
+        self.scheduler = Scheduler(node, self.snapshots, self.backups)
         self.runner.before_start = self.scheduler.before_start
         self.recovery_writer = RecoveryWriter(node, storage)
         self.moves = Moves(node, storage, self.lifecycle)
@@ -91,9 +90,6 @@ class InstanceManager:
             if began_alone:
                 await takeover.report_stopped()
             await self._recover(nursery)
-            nursery.start_soon(repair_quotas, self._node, self._storage)
-            nursery.start_soon(logs.expire_periodically, self._node)
-            nursery.start_soon(self.refreshes.delete_replaced_files)
             interrupted = self.evacuations.interrupted_moves()  # Before new moves can begin.
             task_status.started()
             self.boot.may_start.set()

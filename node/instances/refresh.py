@@ -18,7 +18,6 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, rsync
@@ -40,6 +39,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import Task
 
 logger = structlog.get_logger(__name__)
 _DISK_IDMAP = "volatile.last_state.idmap"
@@ -69,7 +69,7 @@ class Refreshes:
         self._node = node
         self._storage = storage
         self._containers = containers
-        self._has_replaced_files = trio.Event()
+        self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
         """Raise Invalid if the container to refresh or rebuild is running."""
@@ -282,7 +282,7 @@ class Refreshes:
         if intent.is_complete:  # The commit cannot be repeated without the stage.
             await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=False))
         await self._stage(intents.current(self._node, id), intent).clean_up()
-        self._has_replaced_files.set()
+        self.cleanup.wakeup.set()
         forget = partial(self._node.delete_records, request="delete record of snapshot")
         for key in (*intent.gained, intent.stage):
             if (snapshot := self._node.store.view().get(SNAPSHOTS, key, id)) and snapshot.phase == "pending":
@@ -302,18 +302,12 @@ class Refreshes:
             with log_recovery_errors(container=id):
                 await self._finish(id, f"member:{self._node.member}")
 
-    async def delete_replaced_files(self) -> None:
-        """Delete the files that refreshes have replaced, also those of an earlier daemon process, until cancelled."""
-        while True:
-            self._has_replaced_files = trio.Event()
-            try:
-                for driver in self._storage.mounted_drivers():
-                    if not driver.clones_volumes:
-                        async with self._storage.mount_lock(driver.pool):
-                            await delete_replaced_files(driver)
-            except (DriverError, OSError) as error:  # The next refresh tries again.
-                logger.warning("failed to delete the files that a refresh has replaced", error=str(error))
-            await self._has_replaced_files.wait()
+    async def _delete_replaced_files(self) -> None:
+        """Delete the files that refreshes have replaced, also those of an earlier daemon process."""
+        for driver in self._storage.mounted_drivers():
+            if not driver.clones_volumes:
+                async with self._storage.mount_lock(driver.pool):
+                    await delete_replaced_files(driver)
 
     def _stage(self, container: Instance, intent: RefreshIntent) -> Stage:
         volume = root_volume(container)

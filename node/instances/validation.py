@@ -26,7 +26,7 @@ from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project, qualify
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 LocalConfig = tuple[Config, Devices]
@@ -121,7 +121,7 @@ def check_name_in_project(tx: Tx, project: str, name: str) -> None:
     """Check a container name like `check_name`, and that all members can derive its DNS name."""
     check_name(name)
     if dns_label(qualify(project, name)) != qualify(project, name):
-        require_schema_version(tx, 5, "Names that have a dot or more than 63 characters, including the project's,")
+        require_schema_version(tx, Feature.LONG_NAMES)
 
 
 def reject_snapshot_name(name: str) -> None:

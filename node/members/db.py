@@ -1,7 +1,5 @@
 """Database queries and transactions for the cluster and its members."""
 
-from collections.abc import Iterable
-
 import msgspec
 
 from lxdnode.drivers.errors import with_remedy
@@ -25,9 +23,8 @@ from lxdnode.node.members.records import (
 )
 from lxdnode.node.settings import candid
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import require_schema_version, required_release
+from lxdnode.node.store.schema_version import required_release
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 from lxdnode.node.tls.keypair import KeyPair, have_same_key
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
@@ -57,19 +54,6 @@ def set_cluster_keypair(tx: Tx, pair: KeyPair) -> None:
         raise Invalid('This server is not in a cluster: use "lxd-node certificate" to replace its own certificate')
     tx.put(CLUSTERS, CLUSTER, msgspec.structs.replace(cluster, certificate=pair.certificate, private_key=pair.key))
     tx.event("cluster-certificate-updated", lifecycle_events.url("cluster", "certificate"))
-
-
-def check_upgraded(needed: Iterable[Member]) -> None:
-    """Check that the given members run a release that supports replacing the cluster certificate.
-
-    Raises:
-        Invalid: A member runs the first release, which accepts only one cluster certificate and would be cut off.
-    """
-    if older := ", ".join(member.name for member in needed if not member.presents_own_key):
-        raise Invalid(
-            f"Nothing was changed: {older} must be upgraded first, because this operation replaces the cluster "
-            "certificate"
-        )
 
 
 def check_not_member_key(view: View, pair: KeyPair) -> None:
@@ -126,23 +110,13 @@ def check_not_evacuated(view: View, number: int) -> None:
 
 
 def set_evacuated(tx: Tx, number: int, evacuated: bool) -> None:
-    """Mark a member as evacuated or as restored.
-
-    Raises:
-        Invalid: Some members run an older release, which would still place containers on it.
-    """
-    require_schema_version(tx, 4, "Evacuations")
+    """Mark a member as evacuated or as restored."""
     tx.put(MEMBER_SETTINGS, str(number), msgspec.structs.replace(settings_of(tx, number), evacuated=evacuated))
 
 
 def put_settings(tx: Tx, member: Member, settings: MemberSettings) -> None:
-    """Write a member's settings if they have changed.
-
-    Raises:
-        Invalid: Some members run an older release, which would ignore them.
-    """
+    """Write a member's settings if they have changed."""
     if settings != settings_of(tx, member.number):
-        require_schema_version(tx, 4, "Member settings")
         tx.put(MEMBER_SETTINGS, str(member.number), settings)
         if member.phase in SERVING:
             tx.event("cluster-member-updated", lifecycle_events.url("cluster", "members", member.name))
@@ -187,15 +161,9 @@ def first_member(tx: Tx, fresh: Member) -> None:
     tx.register_name(KIND, fresh.name, str(fresh.number))
 
 
-def pins(view: View, member: Member) -> set[str]:
-    """Return the certificate fingerprints to accept when connecting to a member.
-
-    For a member that runs the first release, this includes the cluster certificate, to allow rolling upgrades.
-    """
-    known = {member.fingerprint, member.next_fingerprint} - {""}
-    if not member.presents_own_key and (cluster := view.get(CLUSTERS, CLUSTER)) and cluster.certificate:
-        known.add(fingerprint_of_pem(cluster.certificate))
-    return known
+def pins(member: Member) -> set[str]:
+    """Return the certificate fingerprints to accept when connecting to a member."""
+    return {member.fingerprint, member.next_fingerprint} - {""}
 
 
 def record_start(tx: Tx, number: int, own: KeyPair, version: str) -> Member:

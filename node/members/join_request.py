@@ -18,8 +18,8 @@ class JoinPayload(msgspec.Struct):
         member_config: (entity, name, key, value) tuples. If empty, as with a preseed, `pools` and `networks` must match
             the cluster's.
         addresses: The server's address settings.
-        proves: Whether its version presents its own key to members that connect to it.
-        has_authority: Whether it is in PKI mode. Older versions do not send this.
+        proves: Tells members of schema version 4 that it presents its own key.
+        has_authority: Whether it is in PKI mode.
         password: The trust password, or a join token.
         witness: It joins with the role `witness`, and gets no pools and networks.
     """

@@ -53,7 +53,7 @@ class Peers:
         member = find_member(self._store.view(), number)
         if member is None:
             raise Unavailable(f"member {number} is not in the cluster")
-        keys = pins(self._store.view(), member)
+        keys = pins(member)
         try:
             return await dial_member(self._directory, member.address, keys)
         except Unavailable as error:
@@ -63,7 +63,7 @@ class Peers:
         """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
         view = self._store.view()
         member = find_member(view, number)
-        return (member.address, pins(view, member)) if member else ("", set())
+        return (member.address, pins(member)) if member else ("", set())
 
     @asynccontextmanager
     async def connected(self, number: int) -> AsyncIterator[trio.abc.Stream]:

@@ -26,7 +26,7 @@ class Member(Record, frozen=True):
         incarnation: Incremented at each daemon start.
         level: Supported schema version, as reported by incarnation `level_of`. Read it through
             `supported_schema_version`.
-        proves_of: The last incarnation whose daemon presents its own certificate to connecting members.
+        proves_of: Equals `incarnation`. Members of schema version 4 would otherwise accept the cluster key from it.
         remover: ID of the member that is removing this one, or 0 if there is none or it runs an older version.
         architecture: The host's native CPU architecture, or "" if only older versions have run on it.
     """
@@ -51,14 +51,6 @@ class Member(Record, frozen=True):
     def incarnation_id(self) -> str:
         """Cluster-wide unique token for the member's current daemon run, in the form `ID.INCARNATION`."""
         return f"{self.number}.{self.incarnation}"
-
-    @property
-    def presents_own_key(self) -> bool:
-        """Whether the member's running daemon presents its own certificate to connecting members.
-
-        The first release presents the cluster certificate and does not update `proves_of`.
-        """
-        return self.proves_of == self.incarnation
 
     @property
     def supported_schema_version(self) -> int:

@@ -123,6 +123,11 @@ class Metrics:
         samples.add("lxd_node_operations_running", sum(not operation.is_final for operation in node.operations.all()))
         for status in (SUCCESS, FAILURE, CANCELLED):
             samples.add("lxd_node_operations_total", node.operations.finished[status], STATUSES[status].lower())
+        for name, task in sorted(node.tasks.statuses.items()):
+            samples.add("lxd_node_task_up", not task.errors, name)
+            samples.add("lxd_node_task_failures_total", task.failures, name)
+            if task.succeeded_at:
+                samples.add("lxd_node_task_last_success_timestamp_seconds", task.succeeded_at, name)
         for (method, route, code), count in sorted(self._requests.items()):
             samples.add("lxd_node_api_requests_total", count, method, route, str(code))
         for method, durations in sorted(self._durations.items()):

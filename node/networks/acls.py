@@ -10,14 +10,12 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
-from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, POLICY_SCHEMA_VERSION, Acl, Network
-from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, Acl, Network
 from lxdnode.node.store.tables import Tx, View
 
 
 def create(tx: Tx, record: Acl) -> None:
     """Create an ACL. Raises Invalid or AlreadyExists."""
-    require_schema_version(tx, POLICY_SCHEMA_VERSION, "Network ACLs")
     id = str(uuid.uuid4())
     _register(tx, record.name, id)
     tx.put(ACLS, id, _validated(record))

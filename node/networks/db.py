@@ -14,11 +14,7 @@ from lxdnode.node.members.db import hosts, is_clustered, members
 from lxdnode.node.networks import acls, forwards, used_by
 from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, Network, find_network
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
-
-_TYPES_SCHEMA_VERSION = 3
-"""Older members would create a bridge for a network of any type."""
 
 
 def find_id(view: View, name: str) -> str | None:
@@ -42,12 +38,10 @@ def define(tx: Tx, network: Network, member: int, config: Mapping[str, str]) -> 
 
 
 def _check_type(tx: Tx, network: Network) -> None:
-    """Raise Invalid if a new network's type differs from its pending definition, or older members would misread it."""
+    """Raise Invalid if a new network's type differs from its pending definition."""
     known = find_network(tx, network.name)
     if known and known.phase == "defined" and known.type != network.type:
         raise Invalid(f'Network "{network.name}" is pending with the type {known.type}, not {network.type}')
-    if network.type != "bridge":
-        require_schema_version(tx, _TYPES_SCHEMA_VERSION, f"Networks of type {network.type}")
 
 
 def _check_parents(view: View, network: Network | None) -> None:

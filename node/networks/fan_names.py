@@ -22,13 +22,11 @@ from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import FAN_LEASES, FanLease, FanLeases
 from lxdnode.node.state import Node
-from lxdnode.node.store.schema_version import common_schema_version, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import run_until
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
-_SCHEMA_VERSION = 4
 _DEBOUNCE = 0.25
 """Seconds for which changes are coalesced. This also limits the transactions that a container can cause with DHCP."""
 _RETRY_INTERVAL = 2.0
@@ -96,7 +94,7 @@ class FanNames:
             await fan.release_leases(departed)
         view = store.view()
         is_changed = own != (view.get(FAN_LEASES, str(member)) or FanLeases())
-        if is_changed and is_clustered(view) and common_schema_version(view) >= _SCHEMA_VERSION:
+        if is_changed and is_clustered(view):
             await store.transact(
                 lambda tx: _publish(tx, member, own),
                 requestor=f"member:{member}",
@@ -119,7 +117,6 @@ class FanNames:
 
 
 def _publish(tx: Tx, member: int, leases: FanLeases) -> None:
-    require_schema_version(tx, _SCHEMA_VERSION, "Names across members")
     if leases.by_address:
         tx.put(FAN_LEASES, str(member), leases)
     else:

@@ -13,8 +13,7 @@ from lxdnode.drivers.network.addresses import is_within
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.members.db import members
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, NOUN, POLICY_SCHEMA_VERSION, Forward
-from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.networks.records import FORWARDS, NETWORKS, NOUN, Forward
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -41,7 +40,6 @@ def find(view: View, network: str, address: str, member: int | None) -> Forward:
 
 def create(tx: Tx, network: str, record: Forward) -> str:
     """Create a forward on the network with the ID `network`, and return its canonical listen address."""
-    require_schema_version(tx, POLICY_SCHEMA_VERSION, "Network forwards")
     try:
         address = str(forwards.parse_address(record.listen_address, "listen address"))
     except ValueError as error:

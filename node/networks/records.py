@@ -70,8 +70,6 @@ class FanLeases(Record, frozen=True):
 FAN_LEASES = Table("fan_leases", FanLeases)
 ACLS = Table("network_acls", Acl, "network_acl")
 FORWARDS = Table("network_forwards", Forward)
-POLICY_SCHEMA_VERSION = 3
-"""The schema version that introduced ACLs and forwards, which an older member would not enforce."""
 
 KIND = "network"
 NETWORKS = Table("networks", Network, KIND)

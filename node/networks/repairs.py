@@ -20,7 +20,6 @@ from lxdnode.drivers.network import firewall, netlink_monitor, ports
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.networks import db
 from lxdnode.node.state import Node
-from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
@@ -85,7 +84,7 @@ class NetworkRepairer:
         """Request a check of the bridges' ports. A check during a container's start does not know its ports yet."""
         self._wakeup.set()
 
-    async def run(self, containers: RunningContainers, _raft: RaftNode) -> None:
+    async def run(self, containers: RunningContainers) -> None:
         """Detect and repair external changes to networks, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_notifications, netlink_monitor.watch_links(), False)

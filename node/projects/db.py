@@ -21,11 +21,9 @@ from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     KIND,
-    LIMITS_SCHEMA_VERSION,
     NETWORKS_FEATURE,
     PROFILES_FEATURE,
     PROJECTS,
-    SCHEMA_VERSION,
     Project,
     find_project,
     get_project,
@@ -35,7 +33,7 @@ from lxdnode.node.projects.records import (
 )
 from lxdnode.node.storage.records import POOLS, custom_volume_url, custom_volumes
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,62}")
@@ -76,7 +74,6 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
     _check_schema_version(tx, project)
     _check_cluster_groups(tx, project)
     _check_pool_keys(tx, project.config)
-    require_schema_version(tx, SCHEMA_VERSION, "Projects")
     id = str(uuid.uuid4())
     with error_context(f'Failed creating project "{name}": Failed adding database record'):
         _register_name(tx, name, id, 'This "projects" entry already exists')
@@ -102,7 +99,6 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
         return
     _check_cluster_groups(tx, new)
     _check_pool_keys(tx, new.config.keys() - old.config.keys())
-    require_schema_version(tx, SCHEMA_VERSION, "Projects")
     if changed := [key for key in (*FEATURES, NETWORKS_FEATURE) if old.has(key) != new.has(key)]:
         if name == DEFAULT_PROJECT:
             raise Invalid("You can't change the features of the default project")
@@ -180,14 +176,13 @@ def _check_config(project: Project) -> None:
 
 def _check_schema_version(tx: Tx, project: Project) -> None:
     if project.config.keys() & {budgets.RECORDS.key, budgets.LOGS.key}:
-        require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Project limits for records and logs")
+        require_schema_version(tx, Feature.BUDGETS)
     if restrictions.SPOOFING in project.config:
-        require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Required IP filters")
+        require_schema_version(tx, Feature.REQUIRED_FILTERS)
 
 
 def _check_cluster_groups(tx: Tx, project: Project) -> None:
     for name in split_list(project.config.get(restrictions.CLUSTER_GROUPS, "")):
-        require_schema_version(tx, 4, "Cluster groups")
         if name != DEFAULT_GROUP and tx.get(CLUSTER_GROUPS, name) is None:
             raise Invalid(f'Invalid {restrictions.CLUSTER_GROUPS}: cluster group "{name}" does not exist')
 
@@ -196,7 +191,7 @@ def _check_pool_keys(tx: Tx, added: Iterable[str]) -> None:
     """Check the keys for single pools among those that a project gains. An older key may name a deleted pool."""
     for key in sorted(added):
         if key.startswith((limits.POOL_PREFIX, restrictions.POOL_ACCESS)):
-            require_schema_version(tx, LIMITS_SCHEMA_VERSION, "Project limits and restrictions for storage pools")
+            require_schema_version(tx, Feature.POOL_LIMITS)
         pool = key.removeprefix(limits.POOL_PREFIX)
         if pool != key and tx.find(POOLS.kind, pool) is None:
             raise Invalid(f'Invalid project configuration key "{key}": storage pool "{pool}" does not exist')

@@ -38,10 +38,6 @@ PROJECTS = Table("projects", Project, KIND)
 ALLOCATION_LOCKS = Table("allocation-locks", Marker)
 """One record per project ID. Transactions that allocate from a limit write it, so that concurrent ones conflict."""
 HELD_ALLOCATIONS = Table("held-allocations", HeldAllocation)
-LIMITS_SCHEMA_VERSION = 5
-"""The schema version that introduced held allocations and the keys for single pools, which older members ignore."""
-SCHEMA_VERSION = 2
-"""The schema version that introduced projects. An older member would take two containers of one name for the same."""
 
 IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE = "features.images", "features.profiles", "features.storage.volumes"
 NETWORKS_FEATURE = "features.networks"

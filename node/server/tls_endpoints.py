@@ -1,11 +1,8 @@
 """Keep the TLS listener's addresses and certificates in sync with the database, and rotate certificates."""
 
 from collections.abc import Collection
-from contextlib import suppress
-from functools import partial
 from typing import Protocol
 
-import msgspec
 import structlog
 import trio
 
@@ -21,23 +18,11 @@ from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.trio_util import unwrap_exception_groups
-from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
-DAY = 24 * 3600.0
-_RETRY_INTERVAL = 60.0
-"""Seconds before retrying a failed key rotation. No event signals that offline members are back."""
 _CONFIRM_TIMEOUT = 5.0
 """Seconds for a member to confirm that it has stored a new key."""
-_SHARED = "shared-keys"
-
-
-class _Shared(msgspec.Struct):
-    """Local record that a key has served as both this member's individual key and the cluster key.
-
-    The record is named after the key's fingerprint.
-    """
 
 
 class Listener(Protocol):
@@ -136,7 +121,6 @@ class Endpoints:
 
         def rule(tx: Tx) -> None:
             member_db.check_not_member_key(tx, pair)
-            member_db.check_upgraded(member_db.members(tx))
             member_db.set_cluster_keypair(tx, pair)
 
         await self._node.store.transact(rule, requestor=requestor, request=request)
@@ -149,7 +133,7 @@ class Endpoints:
         one is on disk and in the member record. After a crash, the daemon records whichever key is on disk.
 
         Raises:
-            Unavailable: A member is offline or too old.
+            Unavailable: A member is offline.
         """
         node = self._node
         async with node.locks.hold("certificate", request):
@@ -188,57 +172,6 @@ class Endpoints:
         node = self._node
         node.client_keypair = own
         self.set_certificate(node.server_keypair if member_db.is_clustered(node.store.view()) else own)
-
-    async def rotate_shared_key(self, raft: RaftNode) -> None:
-        """Replace this member's individual TLS key if it has ever also served as the cluster key.
-
-        Older versions used one key for both on the first member. Every current and removed member has that key and
-        could impersonate this member, even after the cluster certificate is replaced.
-        """
-        node = self._node
-        shared = await self._record_shared_keys()
-        while member_db.is_clustered(node.store.view()) and shared & self._own_keys():
-            before = self._member_ids()
-            try:
-                await self.replace_member_keypair(keypair.generate(), f"member:{node.member}", "rotate member key")
-            except NodeError as error:
-                logger.warning("this member's own key is still the cluster's", reason=str(error))
-                with trio.move_on_after(_RETRY_INTERVAL):  # Retry early if the offline member is removed.
-                    await raft.wait_until(partial(self._members_changed, before))
-            except OSError as error:  # The key may be half installed and must stay announced, so do not retry.
-                logger.warning(
-                    "this member's own key is still the cluster's",
-                    reason=f"{error}. Fix the problem and restart lxd-node",
-                )
-                return
-
-    async def _record_shared_keys(self) -> set[str]:
-        """Record and return the fingerprints of this member's keys that other members also hold."""
-        node = self._node
-        shared = set(node.local_state.names(_SHARED))
-        if member_db.is_clustered(node.store.view()):
-            pairs: list[KeyPair | None] = [node.server_keypair]
-            with suppress(OSError):  # May write, to complete an interrupted save.
-                pairs.append(keypair.load(node.directory, "cluster"))
-            if any(pair and keypair.have_same_key(pair.certificate, node.client_keypair.certificate) for pair in pairs):
-                shared.add(node.client_keypair.fingerprint)
-                with suppress(OSError):  # A full disk must not crash the daemon.
-                    await node.local_state.put(_SHARED, node.client_keypair.fingerprint, _Shared())
-        return shared
-
-    def _own_keys(self) -> set[str]:
-        """Return the fingerprints of this member's key in use and of the key in its database record.
-
-        They can differ after a failed key rotation.
-        """
-        member = member_db.find_member(self._node.store.view(), self._node.member)
-        return {self._node.client_keypair.fingerprint, member.fingerprint if member else ""}
-
-    def _member_ids(self) -> list[int]:
-        return [member.number for member in member_db.members(self._node.store.view())]
-
-    def _members_changed(self, before: list[int]) -> bool:
-        return self._member_ids() != before
 
     async def separate_keys(self) -> None:
         """Give a cluster's only member a new individual key if it still uses the cluster key as its own.
@@ -280,12 +213,6 @@ class Endpoints:
                 f"Nothing was changed: {', '.join(unreachable)} must know the new key before it is used. Start these "
                 "members, or remove them"
             )
-        older = [member.name for member in member_db.members(view) if not member.presents_own_key]
-        if older:
-            raise Unavailable(
-                f"Nothing was changed: {', '.join(older)} must be upgraded first, because the installed version "
-                "does not support key rotation"
-            )
 
     async def _await_others(self) -> None:
         """Wait until every other member has all committed changes on disk.
@@ -305,25 +232,15 @@ class Endpoints:
         try:
             with trio.fail_after(_CONFIRM_TIMEOUT):
                 response = await self._node.peers.request(other.number, "GET", "/internal/kept")
-                # An older version. Any response to this request implies that it has applied the change.
-                if response.status == 404:
-                    response = await self._node.peers.request(other.number, "GET", "/1.0/cluster")
                 response.metadata()
         except trio.TooSlowError:
             raise Unavailable(
                 f"Nothing was changed: {other.name} is not responding. Restart it, or remove it"
             ) from None
 
-    async def warn_about_expiry(self, _log: RaftNode) -> None:
-        """Log a daily warning for certificates that have expired or soon will.
-
-        The cluster keeps working with them, but clients may reject them.
-        """
-        while True:
-            for what, pair in (
-                ("the cluster's", self._node.server_keypair),
-                ("this member's own", self._node.client_keypair),
-            ):
-                if (state := keypair.validity(pair.certificate)) != keypair.VALID:
-                    logger.warning("a certificate must be replaced", certificate=what, state=state)
-            await trio.sleep(DAY)
+    async def warn_about_expiry(self) -> None:
+        """Log a warning for certificates that have expired or soon will. Clients may reject them; members do not."""
+        pairs = {"the cluster's": self._node.server_keypair, "this member's own": self._node.client_keypair}
+        for what, pair in pairs.items():
+            if (state := keypair.validity(pair.certificate)) != keypair.VALID:
+                logger.warning("a certificate must be replaced", certificate=what, state=state)

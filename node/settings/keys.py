@@ -523,7 +523,7 @@ EXTRA_KEYS = frozenset(
         TRUSTED_PROXY,
     }
 )
-"""Cluster-wide keys that the first release does not know. Add every new one: see `records.CLUSTER_EXTRA`."""
+"""The keys that are stored in `records.CLUSTER_EXTRA`. This is part of the database format: add no new ones."""
 METRICS_SCHEME = "metrics://"
 """Prefix of a listen address on which only the metrics and health checks are served."""
 _METRICS_PORT = 9100

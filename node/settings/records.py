@@ -12,7 +12,7 @@ class Setting(Record, frozen=True):
 SETTINGS = Table("settings", Setting)
 CLUSTER = "cluster"
 CLUSTER_EXTRA = "cluster-extra"
-"""The group of cluster-wide settings that older versions must not see, because an unknown key breaks their PUT /1.0."""
+"""A second group of cluster-wide settings, in which schema version 4 stores `keys.EXTRA_KEYS`."""
 SECRET_GROUP = "secrets"
 """The group of generated secrets, which clients can neither read nor set."""
 

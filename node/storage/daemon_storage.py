@@ -16,12 +16,9 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx
 
 logger = structlog.get_logger(__name__)
-_SCHEMA_VERSION = 3
-"""An older member would let the volume be deleted."""
 
 
 class DaemonStorage:
@@ -50,7 +47,6 @@ class DaemonStorage:
 
     def _reserve(self, tx: Tx, key: str, value: str, is_rollback: bool) -> None:
         pool, name = value.split("/")
-        require_schema_version(tx, _SCHEMA_VERSION, "Volumes for images and backups")
         pool_id = tx.find(POOLS.kind, pool) or ""
         id = volumes_db.ids_by_member(tx, pool_id, DEFAULT_PROJECT, name).get(self._node.member)
         if id is None:

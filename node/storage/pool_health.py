@@ -11,8 +11,6 @@ from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, Pool
 
 logger = structlog.get_logger(__name__)
-_POLL_INTERVAL = 5.0
-"""Seconds between checks. There is no notification when the kernel makes a file system read-only after an error."""
 
 
 class PoolHealth:
@@ -28,12 +26,10 @@ class PoolHealth:
         self._started_at = trio.current_time()
         self.failures: dict[str, str] = {}
 
-    async def run(self, _raft: object) -> None:
-        """Check the pools periodically, until cancelled."""
-        await self._node.ready.wait()
-        while not self._node.shutdown.is_set():  # A shutdown unmounts pools.
+    async def poll(self) -> None:
+        """Check the pools, except during a shutdown, which unmounts them."""
+        if not self._node.shutdown.is_set():
             await self.check()
-            await trio.sleep(_POLL_INTERVAL)
 
     async def check(self) -> dict[str, str]:
         """Check the pools now, and return the new `failures`."""

@@ -6,17 +6,13 @@ Each threshold crossing is logged once. The same periodic check lets each driver
 from collections.abc import Callable, Iterable
 
 import structlog
-import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver
-from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 WARN_THRESHOLD, _CLEAR_THRESHOLD = 0.9, 0.85
 """Usage fractions at which a warning starts and ends. The gap keeps a pool near the threshold from flooding the log."""
-_POLL_INTERVAL = 60.0
-"""Seconds between checks. There is no notification when a pool fills up."""
 
 
 class UsageMonitor:
@@ -34,13 +30,6 @@ class UsageMonitor:
     def warnings(self) -> list[str]:
         """Return the warning messages from the last check."""
         return [message for pool in self._pools() for message in self._warnings.get(pool.pool, {}).values()]
-
-    async def watch(self, ready: trio.Event, _log: RaftNode) -> None:
-        """Check the pools periodically once `ready` is set, until cancelled."""
-        await ready.wait()
-        while True:
-            await self.check()
-            await trio.sleep(_POLL_INTERVAL)
 
     async def check(self) -> None:
         """Check the usage of each pool once."""

@@ -24,7 +24,6 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
-from lxdnode.node.reconcile.deadlines import scan_when_due
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volume_backup_format, volume_backups_db, volumes_db
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
@@ -44,7 +43,6 @@ from lxdnode.node.storage.volume_backup_format import VolumeIndex
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent, VolumeCopies
 from lxdnode.node.storage.volume_migrations import drop_unsupported_keys, validated_snapshots
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
-from lxdnode.raft.node import RaftNode
 
 
 class VolumeBackups:
@@ -137,13 +135,8 @@ class VolumeBackups:
         delete = partial(volume_backups_db.delete_record, volume=volume_id, id=id)
         await self._node.delete_records(delete, "delete record of volume backup")
 
-    async def expire(self, raft: RaftNode) -> None:
-        """Delete backups when they expire, and those that a crash has left incomplete, until cancelled."""
-        await self._node.ready.wait()
-        await scan_when_due(raft, [VOLUME_BACKUPS.name], self._remove_due)
-
-    async def _remove_due(self) -> float:
-        """Delete the expired and the abandoned backups, and return the Unix time when the next one expires."""
+    async def expire(self) -> float:
+        """Delete the expired and the abandoned backups, and return the seconds until the next one expires."""
         view, earliest = self._node.store.view(), math.inf
         for volume_id in sorted(view.state.groups(VOLUME_BACKUPS.name)):
             for id, _backup in view.all(VOLUME_BACKUPS, volume_id):
@@ -152,7 +145,7 @@ class VolumeBackups:
                     continue
                 with log_recovery_errors(backup=id):
                     await self._remove(volume_id, id)
-        return earliest
+        return earliest - time.time()
 
     def _due_time(self, volume_id: str, id: str) -> float:
         """Return the Unix time at which this member must delete a backup, or infinity."""

@@ -8,10 +8,8 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.projects import restrictions
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import VOLUME_BACKUPS, VolumeBackup
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
-_SCHEMA_VERSION = 3
 _NOT_FOUND = "Storage volume backup not found"
 
 
@@ -52,7 +50,6 @@ def check_name_available(view: View, volume: str, name: str) -> None:
 
 def reserve(tx: Tx, volume: str, id: str, backup: VolumeBackup) -> None:
     """Insert a backup record in the `pending` phase, if the volume's project allows backups."""
-    require_schema_version(tx, _SCHEMA_VERSION, "Backups of custom volumes")
     restrictions.check_action(tx, volumes_db.locate(tx, volume)[1].project, restrictions.BACKUPS)
     check_name_available(tx, volume, backup.name)
     tx.put(VOLUME_BACKUPS, id, msgspec.structs.replace(backup, phase="pending"), volume)

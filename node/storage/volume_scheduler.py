@@ -1,31 +1,25 @@
-"""Take the scheduled snapshots of this member's custom volumes (API extension `volume_snapshot_scheduling`).
+"""Take the scheduled snapshots of this member's custom volumes, and delete their expired snapshots.
 
-Each scheduled volume has a cursor in the local state, so a due time that falls into a restart is not skipped.
+Each scheduled volume has a cursor in the local state.
 """
 
-import math
 import time
+from collections.abc import AsyncIterator
 
 import msgspec
-import structlog
 
 from lxdnode.drivers.storage import snapshot_keys
-from lxdnode.node.errors import error_message
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS
-from lxdnode.node.reconcile.deadlines import scan_when_due
+from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUMES, Volume
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volume
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.trio_util import Sliced
-from lxdnode.raft.node import RaftNode
 
-logger = structlog.get_logger(__name__)
 CURSORS = "volume-schedules"
 """Kind of local state, keyed by volume ID."""
-_CLOCK_ERROR = 86400.0
-"""A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
 
 
 class Cursor(msgspec.Struct):
@@ -36,51 +30,52 @@ class Cursor(msgspec.Struct):
 
 
 class VolumeScheduler:
-    """Takes snapshots of custom volumes according to `snapshots.schedule`, one at a time."""
+    """Takes snapshots of custom volumes according to `snapshots.schedule`, and deletes expired ones."""
 
     def __init__(self, node: Node, snapshots: VolumeSnapshots) -> None:
         self._node = node
         self._snapshots = snapshots
+        tables = (VOLUMES.name, VOLUME_SNAPSHOTS.name, PROJECTS.name)
+        self.jobs = JobScheduler(node, "volume-schedules", tables, self._list_jobs)
 
-    async def run(self, log: RaftNode) -> None:
-        """Take snapshots as they become due, until cancelled."""
-        await self._node.ready.wait()
-        await scan_when_due(log, (VOLUMES.name, PROJECTS.name), self._scan)
-
-    async def _scan(self) -> float:
-        """Take the snapshots that are due, and return the Unix time when the next one is."""
-        if self._node.shutdown.is_set():
-            return math.inf
-        view, earliest = self._node.store.view(), math.inf
-        scheduled = {
-            id: volume
-            for pool_id, _pool in view.all(POOLS)
-            for id, volume in volumes_db.all_volumes(view, pool_id)
-            if volume.member == self._node.member
-            and volume.config.get("snapshots.schedule")
-            and restrictions.allows(view, volume.project, restrictions.SNAPSHOTS)
-        }
-        for id in set(self._node.local_state.names(CURSORS)) - scheduled.keys():
+    async def _list_jobs(self) -> AsyncIterator[Job]:
+        view = self._node.store.view()
+        unused = set(self._node.local_state.names(CURSORS))
+        async for id, volume in Sliced(
+            pair for pool, _ in view.all(POOLS) for pair in volumes_db.all_volumes(view, pool)
+        ):
+            if volume.member != self._node.member:
+                continue
+            name = f"volume {volume.name} in project {volume.project}"
+            if schedule := self._schedule_of(volume):
+                unused.discard(id)
+                yield Job(self._take, id, f"snapshot of {name}", await self._next_due(id, schedule))
+            snapshots = (record for _, record in view.all(VOLUME_SNAPSHOTS, id))
+            yield Job(self._snapshots.clean_up, id, f"snapshot expiry of {name}", first_expiry(snapshots))
+        for id in unused:
             await self._node.local_state.delete(CURSORS, id)
-        async for id, volume in Sliced(scheduled.items()):
-            try:
-                earliest = min(earliest, await self._take_if_due(id, volume))
-            except Exception as error:  # One volume must not stop the snapshots of the others.
-                logger.error("scheduled snapshot failed", volume=volume.name, error=error_message(error))
-        return earliest
 
-    async def _take_if_due(self, id: str, volume: Volume) -> float:
-        """Take a volume's snapshot if it is due, and return the Unix time of the next one.
+    def _schedule_of(self, volume: Volume) -> str:
+        schedule = volume.config.get("snapshots.schedule", "")
+        is_allowed = schedule and restrictions.allows(self._node.store.view(), volume.project, restrictions.SNAPSHOTS)
+        return schedule if is_allowed and volume.member == self._node.member else ""
 
-        After an outage, one snapshot replaces all missed ones. A busy volume is left for a later scan.
-        """
-        schedule, now = volume.config["snapshots.schedule"], time.time()
+    async def _next_due(self, id: str, schedule: str) -> float:
+        """Return the Unix time at which a volume's next snapshot is due, or 0 if it needs a new cursor."""
         cursor = self._node.local_state.get(CURSORS, id, Cursor)
-        if cursor and cursor.schedule == schedule and cursor.done_until < now + _CLOCK_ERROR:
-            if (due := await snapshot_keys.find_next_due(schedule, id, cursor.done_until)) > now:
-                return due
-            if self._node.locks.holder(id):
-                return math.inf
-            await self._snapshots.create(id, "", None, f"member:{self._node.member}")
-        await self._node.local_state.put(CURSORS, id, Cursor(schedule, now))
-        return await snapshot_keys.find_next_due(schedule, id, now)
+        if cursor and cursor.schedule == schedule and cursor.done_until < time.time() + CLOCK_ERROR:
+            return await snapshot_keys.find_next_due(schedule, id, cursor.done_until)
+        return 0
+
+    async def _take(self, id: str) -> None:
+        """Take a volume's snapshot if it is due. After an outage, one snapshot replaces all missed ones."""
+        async with self._node.locks.hold_briefly(id):  # Waits for a running operation without occupying the limiter.
+            pass
+        async with self.jobs.limiter:
+            schedule = self._schedule_of(volumes_db.locate(self._node.store.view(), id)[1])
+            now = time.time()
+            if not schedule or (due := await self._next_due(id, schedule)) > now:
+                return
+            if due:
+                await self._snapshots.create(id, "", None, f"member:{self._node.member}")
+            await self._node.local_state.put(CURSORS, id, Cursor(schedule, now))

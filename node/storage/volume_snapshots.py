@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 from functools import partial
 
 import msgspec
-import trio
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.cpu_work import compute
@@ -36,12 +35,9 @@ from lxdnode.node.storage.records import (
     to_driver_volume,
 )
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.raft.node import RaftNode
 
 SHIFTS, _RESTORES = "volumes", "volume-restores"
 """Kinds of intent records, keyed by volume ID: for a UID/GID shift, and for a restore."""
-_EXPIRY_INTERVAL = 60.0
-"""Seconds between checks for expired snapshots, as in LXD."""
 CheckIdle = Callable[[str], None]
 """Callable that raises NodeError if a running or starting container uses the volume with the given ID."""
 
@@ -262,13 +258,6 @@ class VolumeSnapshots:
                     self._requestor, f"delete snapshot record of volume {volume.name}/{snapshot.name}", forget
                 )
 
-    async def expire(self, raft: RaftNode) -> None:
-        """Periodically delete expired volume snapshots and recover failed operations, until cancelled."""
-        await self._node.ready.wait()
-        while True:
-            await trio.sleep(_EXPIRY_INTERVAL)
-            await self.recover_and_expire()
-
     async def recover_and_expire(self) -> None:
         """Complete interrupted restores, and delete snapshots that have expired or were left by failed operations.
 
@@ -278,13 +267,17 @@ class VolumeSnapshots:
             if self._node.locks.holder(id):
                 continue
             with log_recovery_errors(volume=id):
-                async with self._node.locks.hold(id, "clean up"):
-                    await self._finish_restore(id, self._requestor)
-                    # One transaction each: together they may be too large.
-                    for snapshot in _due(self._node.store.view(), id):
-                        mark_deleting = partial(self._mark_deleting_if_due, id=id, snapshot=snapshot)
-                        await self._transact(self._requestor, "expire volume snapshot", mark_deleting)
-                    await self.delete_incomplete(id)
+                await self.clean_up(id)
+
+    async def clean_up(self, id: str) -> None:
+        """Complete a volume's interrupted restore, and delete its expired and incomplete snapshots."""
+        async with self._node.locks.hold(id, "clean up"):
+            await self._finish_restore(id, self._requestor)
+            # One transaction each: together they may be too large.
+            for snapshot in _due(self._node.store.view(), id):
+                mark_deleting = partial(self._mark_deleting_if_due, id=id, snapshot=snapshot)
+                await self._transact(self._requestor, "expire volume snapshot", mark_deleting)
+            await self.delete_incomplete(id)
 
     def _volumes_needing_cleanup(self) -> list[str]:
         view = self._node.store.view()

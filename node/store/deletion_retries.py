@@ -7,10 +7,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 import structlog
-import trio
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.raft.node import RaftNode
+from lxdnode.node.tasks import Task
 
 logger = structlog.get_logger(__name__)
 _RETRY_INTERVAL = 0.5
@@ -22,7 +21,7 @@ class DeletionRetries:
 
     def __init__(self) -> None:
         self._pending: list[Callable[[], Awaitable[object]]] = []
-        self._added = trio.Event()
+        self.task = Task("deletion-retries", self._retry, pause=lambda: _RETRY_INTERVAL)
 
     async def run_or_enqueue(self, work: Callable[..., Awaitable[object]], *arguments: object) -> None:
         """Run idempotent work now, and queue it for retry if the cluster has no quorum.
@@ -34,19 +33,14 @@ class DeletionRetries:
             await work(*arguments)
         except Unavailable:
             self._pending.append(partial(work, *arguments))
-            self._added.set()
+            self.task.wakeup.set()
             raise
 
-    async def run(self, raft: RaftNode) -> None:
-        """Retry queued work until cancelled."""
-        while True:
-            while self._pending:
-                await trio.sleep(_RETRY_INTERVAL)
-                for work in list(self._pending):
-                    if await _attempt(work):
-                        self._pending.remove(work)
-            self._added = trio.Event()
-            await self._added.wait()
+    async def _retry(self) -> float | None:
+        for work in list(self._pending):
+            if await _attempt(work):
+                self._pending.remove(work)
+        return 0 if self._pending else None
 
 
 async def _attempt(work: Callable[[], Awaitable[object]]) -> bool:

@@ -1,9 +1,40 @@
 """Negotiate the cluster schema version from the versions that the members support (raft/DESIGN.md, "Versions")."""
 
+from enum import Enum
+
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.fsm.state import State
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+
+OLDEST_SCHEMA_VERSION = 4
+"""The schema version of commit 124bb122, the oldest from which lxd-node upgrades."""
+
+
+class Feature(Enum):
+    """What older members would misread: the schema version that it needs, and its name in the plural."""
+
+    BUDGETS = 5, "Project limits for records and logs"
+    HANDOVERS = 5, "Failovers of single containers"
+    HELD_ALLOCATIONS = 5, "Held allocations"
+    LONG_NAMES = 5, "Names that have a dot or more than 63 characters, including the project's,"
+    POOL_LIMITS = 5, "Project limits and restrictions for storage pools"
+    REQUIRED_FILTERS = 5, "Required IP filters"
+
+    def __init__(self, level: int, plural: str) -> None:
+        self.level = level
+        self.plural = plural
+
+
+def check_not_too_old(state: State, source: str) -> None:
+    """Raise Invalid if a database is older than lxd-node can upgrade. `source` names it in the message."""
+    if state.index and state.level < OLDEST_SCHEMA_VERSION:
+        raise Invalid(
+            f"{source} has schema version {state.level}, but this version of lxd-node needs at least "
+            f"{OLDEST_SCHEMA_VERSION}. Nothing was changed. First run the lxd-node of commit 124bb122 with it, on all "
+            "cluster members"
+        )
 
 
 def common_schema_version(view: View) -> int:
@@ -19,21 +50,21 @@ def raise_schema_version(tx: Tx) -> None:
     tx.level = max(tx.level, common_schema_version(tx))
 
 
-def require_schema_version(tx: Tx, level: int, feature: str) -> None:
+def require_schema_version(tx: Tx, feature: Feature) -> None:
     """Make a transaction require a schema version, because older members would misread what it writes.
-
-    Args:
-        feature: What needs the version, in the plural, for the error message.
 
     Raises:
         Invalid: Some members do not support the version yet.
     """
+    level = feature.level
     if tx.level < level:
         raise_schema_version(tx)  # The leader may not have done so yet.
     if tx.level < level:
         members = (member for _id, member in tx.all(MEMBERS) if member.phase != "removed")
         older = sorted(member.name for member in members if member.supported_schema_version < level)
-        raise Invalid(f"{feature} cannot be used until all cluster members are upgraded: upgrade {', '.join(older)}")
+        raise Invalid(
+            f"{feature.plural} cannot be used until all cluster members are upgraded: upgrade {', '.join(older)}"
+        )
 
 
 def required_release(view: View, level: int) -> str:

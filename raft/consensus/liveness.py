@@ -3,7 +3,7 @@
 The leader distributes this data in its heartbeats. Followers send their reports and clocks in the responses.
 
 A follower that announces `brief` gets only what is unusual or has changed, so that its traffic does not grow with the
-number of members. Followers of older versions get everything.
+number of members. Until then, as on a new connection, it gets everything.
 """
 
 from collections.abc import Callable, Collection

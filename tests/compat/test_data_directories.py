@@ -1,4 +1,4 @@
-"""The data directories of all released versions can be opened, fully read and written to.
+"""The data directories of all supported versions can be opened, fully read and written to.
 
 Each version has a directory with the `raft/` of the first of three members (its history lags its log, as after a
 crash), a `backup` from the same moment, and their digests.
@@ -16,6 +16,8 @@ import pytest
 import trio
 
 import lxdnode.node
+from lxdnode.node.cluster.recovery import _read as read_backup
+from lxdnode.node.errors import Invalid
 from lxdnode.node.history.queries import HIDDEN, find, parse_query
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles import db as profile_db
@@ -25,8 +27,10 @@ from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.history import files as history_files
 from lxdnode.raft.node import RaftNode
+from tests.harness.daemons import Daemon
 
-VERSIONS = sorted(path for path in Path(__file__).parent.iterdir() if (path / "raft").is_dir())
+VERSIONS = sorted(path for path in Path(__file__).parent.iterdir() if (path / "expected.json").exists())
+TOO_OLD = Path(__file__).parent / "schema-1"
 
 
 def tables() -> dict[str, Table[Any]]:
@@ -104,3 +108,13 @@ async def test_old_raft_log_accepts_new_commits(version: Path, tmp_path: Path) -
         await log.commit(tx.transaction("test", "change", 1))
         assert View(log.state).get_by_name(PROFILES, "web")[1].description == "changed by this version"
         nursery.cancel_scope.cancel()
+
+
+def test_database_before_the_baseline_is_refused(directory: Path) -> None:
+    daemon = Daemon(directory / "old")
+    shutil.copytree(TOO_OLD / "raft", daemon.directory / "raft")
+    message = b"has schema version 1, but this version of lxd-node needs at least 4"
+    assert message in daemon.command("daemon", check=False).stderr
+    assert recovery.read(daemon.directory / "raft").state.digest() == recovery.read(TOO_OLD / "raft").state.digest()
+    with pytest.raises(Invalid, match=message.decode()):
+        read_backup((TOO_OLD / "backup").read_bytes())

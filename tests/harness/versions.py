@@ -12,8 +12,8 @@ from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "9bffce59479304975693f2a58e79fa33670b792d"
-"""The commit ID of the last release. Not every clone has the tags."""
+RELEASE = "124bb1220fdf12fe86a2ecdf08d3f381269ef62d"
+"""The commit ID of the oldest version from which we upgrade. Not every clone has the tags."""
 NEXT_LEVEL, NEXT_VERSION = SCHEMA_VERSION + 1, "9.9.0"
 _PACKAGES = ("api", "drivers", "node", "raft", "src")
 
@@ -22,13 +22,20 @@ class NotInThisClone(Exception):
     """The clone's history does not include the release commit."""
 
 
-def release(target: Path, commit: str = RELEASE) -> Path:
-    """Extract a commit, by default the last release, into `target`, which must not exist."""
-    packed = subprocess.run(["git", "-C", ROOT, "archive", commit, *_PACKAGES], capture_output=True)
+def release(target: Path) -> Path:
+    """Extract and build the last release in `target`, which must not exist."""
+    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *_PACKAGES], capture_output=True)
     if packed.returncode:
-        raise NotInThisClone(f"{commit[:7]} cannot be extracted: {packed.stderr.decode().strip()}")
+        raise NotInThisClone(f"{RELEASE[:7]} cannot be extracted: {packed.stderr.decode().strip()}")
     target.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", target], input=packed.stdout, check=True)
+    library = ("-shared", "-fPIC", "-Wl,-z,now")
+    for arguments in (
+        ("lxc/interposer.c", "-o", "lxc/_interposer.so", *library),
+        ("sftp/confine.c", "-o", "sftp/_confine.so", *library),
+        ("devices/proxy/relay.c", "-o", "devices/proxy/_relay"),
+    ):
+        subprocess.run(["gcc", "-O2", *arguments], cwd=target / "drivers", check=True)
     return target
 
 

@@ -10,7 +10,6 @@ from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import placement
-from lxdnode.node.instances.availability.records import SCHEMA_VERSION
 from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
@@ -21,7 +20,6 @@ from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.schema_version import require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 _MIN_VOTERS = 3
@@ -39,7 +37,7 @@ def is_eligible(view: View, id: str) -> bool:
     container = view.get(CONTAINERS, id)
     if container is None or container.phase in ("pending", "deleting") or not is_requested(view, container):
         return False
-    return view.state.level >= SCHEMA_VERSION and member_db.is_clustered(view) and not obstacle(view, expand(view, id))
+    return member_db.is_clustered(view) and not obstacle(view, expand(view, id))
 
 
 def threshold(view: View) -> int:
@@ -198,7 +196,6 @@ def check(tx: Tx, id: str) -> None:
     old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(CONTAINERS, id) else None
     if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
         raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run containers')
-    require_schema_version(tx, SCHEMA_VERSION, "Protected containers")
 
 
 def check_transaction(tx: Tx) -> None:

@@ -6,8 +6,6 @@ from typing import Literal
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.store.tables import Record, Table, View
 
-SCHEMA_VERSION = 4
-HANDOVER_SCHEMA_VERSION = 5
 FAILING_OVER = "failover"
 """The `operation` of a container in the phase `moving` whose new member has yet to create or activate its volumes."""
 

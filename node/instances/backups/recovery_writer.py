@@ -70,7 +70,6 @@ class RecoveryWriter:
 
     async def run(self, log: RaftNode) -> None:
         """Check all recovery files, and then update them after each change, until cancelled."""
-        await self._node.ready.wait()
         self._active.clear()
         async with trio.open_nursery() as nursery, log.watch(*(table.name for table in _TABLES)) as changes:
             nursery.start_soon(self._start_jobs, nursery)

@@ -16,7 +16,6 @@ from lxdnode.node.instances.availability.records import (
     DIVERGENCES,
     FAILING_OVER,
     FAILOVERS,
-    HANDOVER_SCHEMA_VERSION,
     HANDOVERS,
     LEASES,
     REPLICAS,
@@ -38,7 +37,7 @@ from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import require_schema_version
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 DIVERGED = "-diverged-"
@@ -260,7 +259,7 @@ def request_handover(tx: Tx, id: str, handover: Handover) -> None:
         raise Invalid(f'Cannot fail over container "{name}": {reason}')
     if pending_handover(tx, id) and not handover.accepts_loss:
         raise Invalid(f'Container "{name}" is already failing over')
-    require_schema_version(tx, HANDOVER_SCHEMA_VERSION, "Failovers of single containers")
+    require_schema_version(tx, Feature.HANDOVERS)
     tx.put(HANDOVERS, id, handover)
 
 

@@ -118,7 +118,6 @@ class Failover:
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
-        await self._node.ready.wait()
         tables = (*_GROUPED_BY_CONTAINER, *_KEYED_BY_CONTAINER, *_GLOBAL, *_OTHERS)
         async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
             self._jobs, self._eligible = (jobs := _Jobs(nursery)), {}

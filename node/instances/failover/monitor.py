@@ -88,7 +88,7 @@ async def run(node: Node, raft: RaftNode) -> None:
                     await _leave_failed_pools(node, attempts)
             except NodeError as error:  # Leadership or quorum was lost. The next leader continues.
                 logger.info("failed to update a lease", error=str(error))
-            except Exception as error:  # It would otherwise crash each member that becomes the leader.
+            except Exception as error:  # Restarting the task would restart the expiry timers.
                 logger.error("failed to update a lease", exc_info=error)
             with trio.move_on_after(_POLL_INTERVAL if view.raw_records(LEASES.name, "") else math.inf):
                 await anext(changes)

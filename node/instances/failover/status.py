@@ -13,7 +13,6 @@ from lxdnode.node.instances.availability.records import (
     FAILOVERS,
     HANDOVERS,
     LEASES,
-    SCHEMA_VERSION,
     pending_handover,
     replicas_of,
 )
@@ -165,8 +164,6 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
         return reason
     if reason := policy.volume_obstacle(view, instance):
         return reason
-    if view.state.level < SCHEMA_VERSION:
-        return "some members run an older version"
     if not policy.threshold(view):
         return f"{HEALING_THRESHOLD} is not set"
     if policy.needs_replica(view, instance):

@@ -1,22 +1,21 @@
 """Take the scheduled snapshots of this member's containers, and delete expired snapshots and backups.
 
 Each container has a `ScheduleCursor` in the database. The transaction that confirms a scheduled snapshot also advances
-the cursor, so a due time yields exactly one snapshot whichever daemon or member handles it. Rejected: matching the
-schedule against the current minute, as LXD does, which skips every due time that falls into a restart."""
+the cursor, so a due time yields exactly one snapshot whichever daemon or member handles it.
+"""
 
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 
 import msgspec
 import structlog
-import trio
 
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import snapshot_keys
-from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
+from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import backup_db, snapshot_db
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.lifecycle import SCHEDULED
@@ -26,121 +25,64 @@ from lxdnode.node.instances.records import (
     SNAPSHOTS,
     STATUS,
     STOPPED,
-    Backup,
     ChangedInstances,
     Expanded,
     ScheduleCursor,
-    Snapshot,
     expand,
     local_containers,
-    pause_between_scans,
 )
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS
+from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced
-from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 
-_MIN_SCAN_INTERVAL = 0.5
-"""Minimum seconds between scans, so that a burst of changes causes only a few scans."""
-_MAX_SLEEP = 60.0
-"""Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
-_RETRY_INTERVAL = 30.0
-_MAX_CONCURRENT_JOBS = 4
-_CLOCK_ERROR = 86400.0
-"""A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
-Job = Callable[[str], Awaitable[None]]
-"""A scheduler job. It takes a container ID and does nothing if it is no longer due."""
-
 
 class Scheduler:
-    """Takes snapshots according to `snapshots.schedule` and deletes expired snapshots and backups.
+    """Takes snapshots according to `snapshots.schedule` and deletes expired snapshots and backups."""
 
-    Args:
-        spawn: Starts a background task that may run until the daemon stops.
-    """
-
-    def __init__(self, node: Node, snapshots: Snapshots, backups: Backups, spawn: Callable[..., None]) -> None:
+    def __init__(self, node: Node, snapshots: Snapshots, backups: Backups) -> None:
         self._node = node
         self._snapshots = snapshots
         self._backups = backups
-        self._spawn = spawn
-        self._wake = trio.Event()
-        self._active: set[tuple[Job, str]] = set()
         self._changed = ChangedInstances(PROJECTS.name)
         self._timed: set[str] = set()
         """IDs of the local containers with a schedule or an expiry date. Others are read only when they change."""
-        self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_JOBS)
-
-    async def run(self, log: RaftNode) -> None:
-        """Start snapshot and expiry jobs as they become due, until cancelled."""
-        await self._node.ready.wait()
-        async with trio.open_nursery() as nursery:
-            await nursery.start(self._watch, log)
-            while not self._node.shutdown.is_set():
-                self._wake = trio.Event()
-                with trio.move_on_after(min(max(await self._scan() - time.time(), 0), _MAX_SLEEP)):
-                    await self._wake.wait()
-                await trio.sleep(pause_between_scans(len(self._timed), _MIN_SCAN_INTERVAL))
-
-    async def _watch(self, log: RaftNode, task_status: trio.TaskStatus[None]) -> None:
         tables = (CONTAINERS, STATUS, PROFILES, PROJECTS, SNAPSHOTS, BACKUPS)
-        async with log.watch(*(table.name for table in tables)) as changes:
-            task_status.started()
-            async for _ in changes:
-                self._wake.set()
+        self.jobs = JobScheduler(node, "instance-schedules", (table.name for table in tables), self._list_jobs)
 
-    async def _scan(self) -> float:
-        """Start the snapshot and expiry jobs that are due, and return the Unix time when the next job is due."""
-        earliest = math.inf
+    async def _list_jobs(self) -> AsyncIterator[Job]:
         self._timed |= local_containers(self._node.log).keys() & self._changed.take(self._node.log, ())
         async for id in Sliced(list(self._timed)):
             if (status := self._node.store.view().get(STATUS, id)) and (cursor := status.schedule):
                 await snapshot_keys.find_next_due(cursor.schedule, id, cursor.done_until)  # Cached for the calls below.
             instance = self._local_container(id)
-            jobs = [(job, due) for job, due in self._jobs(instance) if due < math.inf] if instance else []
+            jobs = [job for job in self._jobs_of(instance) if job.due < math.inf] if instance else []
             if not jobs and not (instance and instance.status.schedule):
                 self._timed.remove(id)
-            for job, due in jobs:
-                if due > time.time():
-                    earliest = min(earliest, due)
-                elif (job, id) not in self._active:
-                    self._active.add((job, id))
-                    self._spawn(self._run_job, job, id)
-        return earliest
+            for job in jobs:
+                yield job
 
-    def _jobs(self, instance: Expanded) -> Iterator[tuple[Job, float]]:
+    def _jobs_of(self, instance: Expanded) -> Iterator[Job]:
+        id = instance.id
+        name = instance.qualified_name
         if self._is_allowed(instance):
-            yield self._take, _next_due(instance)
+            yield Job(self._take, id, f"snapshot of {name}", _next_due(instance))
         if _needs_new_cursor(instance):
-            yield self._reset_cursor, 0
+            yield Job(self._reset_cursor, id, f"schedule of {name}", 0)
         view = self._node.store.view()
-        yield self._expire, _first_expiry(record for _, record in view.all(SNAPSHOTS, instance.id))
-        yield self._expire_backups, _first_expiry(record for _, record in view.all(BACKUPS, instance.id))
+        snapshots = (record for _, record in view.all(SNAPSHOTS, id))
+        yield Job(self._expire, id, f"snapshot expiry of {name}", first_expiry(snapshots))
+        backups = (record for _, record in view.all(BACKUPS, id))
+        yield Job(self._expire_backups, id, f"backup expiry of {name}", first_expiry(backups))
 
     def _is_allowed(self, instance: Expanded) -> bool:
         return restrictions.allows(self._node.store.view(), instance.project, restrictions.SNAPSHOTS)
-
-    async def _run_job(self, job: Job, id: str) -> None:
-        try:
-            await job(id)
-        except Exception as error:  # One container must not stop the jobs of the others.
-            if instance := self._local_container(id):
-                logger.error(
-                    "scheduled snapshot or expiry failed",
-                    container=instance.qualified_name,
-                    error=error_message(error),
-                    retry_in=_RETRY_INTERVAL,
-                    exc_info=error if is_internal_error(error) else None,
-                )
-                await trio.sleep(_RETRY_INTERVAL)
-        self._active.remove((job, id))
-        self._wake.set()
 
     def _local_container(self, id: str) -> Expanded | None:
         """Return a container, or None if it has been deleted or is leaving this member."""
@@ -167,7 +109,7 @@ class Scheduler:
 
     async def _take(self, id: str) -> None:
         await self._until_idle(id)
-        async with self._limiter, self._node.locks.hold(id, SCHEDULED):
+        async with self.jobs.limiter, self._node.locks.hold(id, SCHEDULED):
             instance = self._local_container(id)
             if instance is None or _next_due(instance) > time.time():
                 return
@@ -178,7 +120,7 @@ class Scheduler:
         for _, snapshot in snapshot_db.list_snapshots(self._node.store.view(), id):
             if 0 < snapshot.expires_at <= time.time():
                 await self._until_idle(id)
-                async with self._limiter:
+                async with self.jobs.limiter:
                     await self._snapshots.delete(id, snapshot.name, self._requestor, expired_by=time.time())
 
     async def _expire_backups(self, id: str) -> None:
@@ -211,11 +153,6 @@ class Scheduler:
         return f"member:{self._node.member}"
 
 
-def _first_expiry(records: Iterable[Snapshot | Backup]) -> float:
-    dates = (record.expires_at for record in records if record.expires_at > 0 and record.phase == "created")
-    return min(dates, default=math.inf)
-
-
 def _active_schedule(instance: Expanded) -> str:
     """Return the snapshot schedule that applies to a container in its present state, or "" if none does."""
     # A container that restarts, or that stopped with its host, counts as running.
@@ -246,7 +183,7 @@ def _next_due(instance: Expanded) -> float:
 
 def _needs_new_cursor(instance: Expanded) -> bool:
     cursor = instance.status.schedule or ScheduleCursor()
-    if cursor.done_until > time.time() + _CLOCK_ERROR:
+    if cursor.done_until > time.time() + CLOCK_ERROR:
         return True
     return cursor.schedule != _active_schedule(instance) and _next_due(instance) > time.time()
 

@@ -41,13 +41,12 @@ from tests.harness.programs.steps import POLL_INTERVAL, after, before, delayed, 
 
 
 def share_one_key() -> None:
-    """Behave like the versions in which all members shared one key."""
+    """Keep the cluster key as this member's own key, so that every other member can act as its thief."""
 
     async def do_nothing(*args: Any, **kwargs: Any) -> None:
         pass
 
     Endpoints.replace_member_keypair = do_nothing
-    Endpoints.rotate_shared_key = do_nothing
 
 
 def accept_any_key() -> None:

@@ -28,6 +28,7 @@ from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import idmap_shift, preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.snapshots import scheduler
+from lxdnode.node.reconcile import schedules
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.storage.manager import Storage
@@ -229,9 +230,10 @@ def control_snapshot_schedules(clock: str, crash: str) -> None:
             os._exit(1)
         mark_created(*args, **kwargs)
 
-    patch.object(scheduler, "time", SimpleNamespace(time=lambda: Path(clock).stat().st_mtime)).start()
-    scheduler._MAX_SLEEP = 0.05
-    scheduler._MIN_SCAN_INTERVAL = 0.05
+    for module in (scheduler, schedules):
+        patch.object(module, "time", SimpleNamespace(time=lambda: Path(clock).stat().st_mtime)).start()
+    schedules._MAX_SLEEP = 0.05
+    schedules._MIN_SCAN_INTERVAL = 0.05
     snapshot_db.mark_created = crash_or_mark
 
 

@@ -9,14 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.harness import versions
-from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
+from tests.harness.daemons import PASSWORD, Cluster, Daemon, short_name, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
 pytestmark = pytest.mark.slow
 
-BEFORE_MODULE_RENAMES = "a38e47c8"
-"""The containers of this commit have stop hooks and proxy processes that name modules which have since moved."""
 DEVICES = {
     "root": {"type": "disk", "path": "/", "pool": "default"},
     "eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"},
@@ -26,10 +24,11 @@ DEVICES = {
 
 
 @pytest.fixture
-def old_cluster(directory: Path) -> Iterator[Cluster]:
+def old_cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """Three members of the old version, each with a spare interface."""
+    directory /= short_name(tmp_path)
     try:
-        source = versions.release(directory / "source", BEFORE_MODULE_RENAMES)
+        source = versions.release(directory / "source")
     except versions.NotInThisClone as error:
         pytest.skip(f"this clone lacks the history: {error}")
     cluster = Cluster(directory / "u", 3, f"lxdu{os.getpid() % 1000}", "10.101.2")
@@ -67,8 +66,9 @@ def page(member: Daemon) -> str:
     return run(*host_of(member).enter, "busybox", "wget", "-qO-", "http://127.0.0.1:8080/hostname", check=False).strip()
 
 
-def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster, image: bytes, directory: Path) -> None:
+def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster, image: bytes) -> None:
     first = old_cluster[1]
+    installed = Path(first.extra["PYTHONPATH"])
     source = {"type": "image", "fingerprint": first.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]}
     names = {member: f"on-{member.name}" for member in old_cluster.members}
     for member, name in names.items():
@@ -88,8 +88,8 @@ def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster,
         assert page(member) == names[member]
 
     # A package upgrade replaces the files that the stop hooks of the old containers import.
-    (directory / "source/src").rename(directory / "source/replaced")
-    (directory / "source/src").symlink_to(versions.ROOT / "src")
+    installed.rename(installed.with_name("replaced"))
+    installed.symlink_to(versions.ROOT / "src")
     stop_daemon(first)
     os.kill(pids[names[first]], signal.SIGKILL)
     link = [*host_of(first).enter, "ip", "link", "show", "spare"]
@@ -103,3 +103,43 @@ def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster,
 
 def running_pids(member: Daemon) -> dict[str, int]:
     return {one["name"]: (one["state"] or {}).get("pid", 0) for one in member.get("/1.0/instances?recursion=2")}
+
+
+def test_data_and_snapshots_move_between_old_and_upgraded_members(old_cluster: Cluster, image: bytes) -> None:
+    first = old_cluster[1]
+
+    def lxc(command: str, stdin: bytes = b"") -> str:
+        return first.lxc(*command.split(), stdin=stdin).stdout.decode()
+
+    fingerprint = first.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    for member in old_cluster.members:
+        lxc(f"storage create cow btrfs size=1GiB --target {member.name}")
+    lxc("storage create cow btrfs")
+    pools = ("default", "cow")
+    for pool in pools:
+        lxc(f"launch {fingerprint} {pool} --storage {pool} --target m1")
+        lxc(f"storage volume create {pool} data --target m1")
+        lxc(f"storage volume attach {pool} data {pool} /mnt")
+        for text in ("old", "new"):
+            lxc(f"exec {pool} tee /root/file /mnt/file", text.encode())
+            lxc(f"snapshot {pool} {text}")
+            lxc(f"storage volume snapshot {pool} data {text}")
+        lxc(f"stop --force {pool}")
+        lxc(f"storage volume detach {pool} data {pool}")
+
+    stop_daemon(first)
+    first.extra["PYTHONPATH"] = str(versions.ROOT / "src")
+    first.start().wait_ready(30)
+    for pool in pools:
+        for source, target in (("m1", "m2"), ("m2", "m1")):
+            lxc(f"move {pool} --target {target}")
+            lxc(f"storage volume move {pool}/data {pool}/data --target {source} --destination-target {target}")
+        lxc(f"storage volume attach {pool} data {pool} /mnt")
+        lxc(f"start {pool}")
+        assert lxc(f"exec {pool} cat /root/file /mnt/file") == "newnew"
+        lxc(f"stop --force {pool}")
+        lxc(f"restore {pool} old")
+        lxc(f"storage volume restore {pool} data old")
+        lxc(f"start {pool}")
+        assert lxc(f"exec {pool} cat /root/file /mnt/file") == "oldold"
+        lxc(f"exec {pool} touch /root/written /mnt/written")

@@ -5,7 +5,6 @@ import os
 import signal
 import threading
 import time
-from base64 import b64encode
 from collections.abc import Iterator
 from http.client import HTTPException
 from pathlib import Path
@@ -13,13 +12,11 @@ from typing import Any
 
 import pytest
 
-from lxdnode.node.tls.keypair import generate
 from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness import versions
 from tests.harness.crash.disk_faults import damage
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, scaled_timeout, short_name, within
-from tests.harness.metrics import HttpsClient, add_certificate
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
 from tests.harness.servers import POOL
 from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
 
@@ -193,8 +190,6 @@ def test_rolling_upgrade_and_downgrade_under_load(
             writer.restarting = False
             before = len(writer.made)
             within(10, f"{member.name} accepts writes again", lambda w=writer, n=before: len(w.made) > n + 5)
-            if source is released:  # Two members of that release take up to 2 s to reconnect, with no observable sign.
-                time.sleep(2)
     assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
     within(10, "the schema version is raised", lambda: level(old_three[1]) == SCHEMA_VERSION)
     finish(writers)
@@ -235,57 +230,13 @@ def test_last_release_joins_through_upgraded_member(directory: Path, released: P
         created.stop()
 
 
-def test_cluster_certificate_cannot_be_replaced_with_older_member(mixed: Cluster) -> None:
-    """The last release does not support a replaced certificate and would be cut off."""
-    pair = generate()
-    body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
-    with pytest.raises(ApiError, match="m2, m3 must be upgraded first"):
-        mixed[1].put("/1.0/cluster/certificate", body)
-
-
-def test_restricted_certificates_are_refused_with_older_member(mixed: Cluster) -> None:
-    """The last release would give them full access."""
-    pair = generate()
-    body = {"type": "client", "name": "x", "certificate": b64encode(pair.der).decode()}
-    refusal = "Restricted certificates cannot be used until all cluster members are upgraded: upgrade m2, m3"
-    for request in (body, {"type": "client", "token": True}):
-        with pytest.raises(ApiError, match=refusal):
-            mixed[1].post("/1.0/certificates", request | {"restricted": True})
-    mixed[1].post("/1.0/certificates", body)
-    with pytest.raises(ApiError, match=refusal):
-        mixed[1].patch(f"/1.0/certificates/{pair.fingerprint}", {"restricted": True})
-
-
-def test_older_member_does_not_trust_metrics_certificate(mixed: Cluster, tmp_path: Path) -> None:
-    upgraded, older = mixed[1], mixed[2]
-    add_certificate(upgraded, tmp_path, "metrics")
-    upgraded.patch("/1.0", {"config": {"core.metrics_authentication": "false"}})
-    add_certificate(upgraded, tmp_path, "client")
-    client, metrics = HttpsClient(older, tmp_path / "client"), HttpsClient(older, tmp_path / "metrics")
-    within(scaled_timeout(30), "the older member has all three changes", lambda: client.status("/1.0/profiles") == 200)
-    assert metrics.status("/1.0/profiles") == metrics.status("/internal/cluster/status") == 403
-    older.lxc("config", "set", "images.auto_update_interval", "1")
-    assert upgraded.get("/1.0")["config"]["core.metrics_authentication"] == "false"
-
-
-def test_forced_removal_requires_upgraded_members(mixed: Cluster) -> None:
-    """A forced removal replaces the cluster certificate, which would cut off an older member."""
-    first, older, dead = mixed.members
-    dead.kill()
-    within(
-        10,
-        "the remaining members accept writes",
-        lambda: first.request("POST", "/1.0/profiles", {"name": "before"})[0] < 400,
-    )
-    with pytest.raises(ApiError, match=": m2 must be upgraded first"):
-        first.delete("/1.0/cluster/members/m3?force=1")
-    change_to(ROOT, older)
-    first.delete("/1.0/cluster/members/m3?force=1")
-    within(
-        10,
-        "the older member accepts writes",
-        lambda: older.request("POST", "/1.0/profiles", {"name": "later"})[0] < 400,
-    )
+def test_new_feature_is_refused_until_all_members_are_upgraded(mixed: Cluster) -> None:
+    project = {"name": "blue", "config": {"limits.logs": "1MB"}}
+    with pytest.raises(ApiError, match="cannot be used until all cluster members are upgraded: upgrade m2, m3"):
+        mixed[1].post("/1.0/projects", project)
+    for member in mixed.members:
+        change_to(ROOT, member)
+    mixed[3].post("/1.0/projects", project)
 
 
 def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming: Path) -> None:

@@ -8,9 +8,8 @@ import pytest
 
 from lxdnode.node.tls import keypair
 from tests.harness.crash.disk_faults import fill
-from tests.harness.daemons import Cluster, Daemon, short_name, within
+from tests.harness.daemons import Cluster, Daemon, short_name
 from tests.harness.namespaces import run
-from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
 pytestmark = pytest.mark.slow
@@ -19,16 +18,13 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 @pytest.fixture
 def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
-    """A one-member cluster on a small disk, whose server key is still the cluster key."""
+    """A one-member cluster on a small disk."""
     created = Cluster(directory / short_name(tmp_path), 1, PREFIX + "f")
-    first, program = created[1], created[1].program
+    first = created[1]
     first.directory.mkdir(mode=0o711, parents=True)
     run("mount", "-t", "tmpfs", "-o", "size=32m", "keys", str(first.directory))
-    first.program = patched_daemon(clustering.share_one_key)
     try:
         created.start().form(storage_pools=[POOL])
-        first.terminate()
-        first.program = program
         yield first
     finally:
         created.stop()
@@ -41,15 +37,9 @@ def test_member_keeps_running_if_new_key_does_not_fit(small: Daemon, pages: int)
     (small.directory / "reserve").unlink()
     ballast = fill(small)
     os.truncate(ballast, ballast.stat().st_size - pages * _PAGE)
-    before = keypair.load(small.directory, "server")
-    small.start().wait_ready_without_quorum()
-
-    def has_tried() -> bool:
-        assert small.process is not None
-        assert small.process.poll() is None, small.output()[-500:]
-        is_new = before is not None and (small.directory / "server.crt").read_text() != before.certificate
-        return is_new or "own key is still the cluster's" in small.output()
-
-    within(10, "the daemon has tried to replace its key", has_tried)
+    pair = keypair.generate()
+    status = small.request("PUT", "/internal/certificate", {"certificate": pair.certificate, "key": pair.key})[0]
+    assert status >= 400 or (small.directory / "server.crt").read_text() == pair.certificate
+    small.wait_ready_without_quorum()
     small.kill()
     small.start().wait_ready_without_quorum()

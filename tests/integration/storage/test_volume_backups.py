@@ -160,3 +160,20 @@ def test_pool_alone_is_enough_for_recovery(
     notes = [server.get(f"/1.0/instances/{name}")["config"]["user.note"] for name in ("web/snapshots/first", "web")]
     assert notes == ["first", "later"]
     assert volume(server, "get", "old", "described/daily", "user.note") == "volume"
+
+
+def test_failing_background_task_is_reported_until_it_works(server: Daemon) -> None:
+    def failures() -> list[str]:
+        warnings = server.get("/1.0/warnings?recursion=1")
+        return [
+            one["last_message"] for one in warnings if (one["type"], one["status"]) == ("Background task failed", "new")
+        ]
+
+    undeletable = server.directory / "notes" / CURSORS / "cursor"
+    undeletable.mkdir(parents=True)
+    volume(server, "create", "default", "trigger")
+    assert 'Task "volume-schedules" failed' in within(20, "the failure is reported", failures)[0]
+    assert b'lxd_node_task_up{task="volume-schedules"} 0' in server.request("GET", "/1.0/metrics")[2]
+    undeletable.rmdir()
+    within(40, "the task has recovered", lambda: not failures())
+    volume(server, "delete", "default", "trigger")

@@ -196,12 +196,12 @@ async def test_placement_reads_only_changed_containers(node: Any, read: set[str]
 
 
 async def test_scheduler_reads_only_changed_containers_and_those_with_dates(node: Any, read: set[str]) -> None:
-    scheduler = Scheduler(node, UNUSED, UNUSED, UNUSED)
+    scheduler = Scheduler(node, UNUSED, UNUSED)
     await put(node, SNAPSHOTS, "s", Snapshot(name="s", expires_at=2e10), "c1")
-    assert await scheduler._scan() == 2e10
+    assert [job.due async for job in scheduler._list_jobs()] == [2e10]
     await put(node, CONTAINERS, "c0", Instance(name="c0", member=1))
     read.clear()
-    assert await scheduler._scan() == 2e10
+    assert [job.due async for job in scheduler._list_jobs()] == [2e10]
     assert read == {"c0", "c1"}
 
 

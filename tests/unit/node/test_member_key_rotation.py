@@ -11,9 +11,8 @@ import trio
 
 from lxdnode.node.daemon import _Daemon
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.operations.events import Events
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
 from lxdnode.node.state import Locks, Node
@@ -64,7 +63,7 @@ async def test_key_stays_trusted_when_failed_rotation_is_retried(
     async def look() -> None:
         result = member_db.find_member(store.view(), 1)
         assert result is not None
-        assert node.client_keypair.fingerprint in member_db.pins(store.view(), result)
+        assert node.client_keypair.fingerprint in member_db.pins(result)
 
     with monkeypatch.context() as patch, pytest.raises(Unavailable):
         patch.setattr(log, "commit", lose_quorum)
@@ -109,7 +108,7 @@ async def test_late_startup_record_keeps_announced_key(
 
     def look(_pair: object) -> None:
         view = node.store.view()
-        assert node.client_keypair.fingerprint in member_db.pins(view, member_db.members(view)[0])
+        assert node.client_keypair.fingerprint in member_db.pins(member_db.members(view)[0])
 
     monkeypatch.setattr(endpoints, "_await_others", start_meanwhile)
     monkeypatch.setattr(endpoints, "set_certificate", look)
@@ -128,14 +127,3 @@ async def test_unsaved_key_stays_trusted_only_if_next_start_installs_it(
     with pytest.raises(IsADirectoryError):
         await endpoints.replace_member_keypair(pair, "test", "test")
     assert member_db.members(node.store.view())[0].next_fingerprint == (pair.fingerprint if is_begun else "")
-
-
-async def test_failure_to_install_cluster_key_does_not_stop_daemon(tmp_path: Path, nursery: trio.Nursery) -> None:
-    node, endpoints = await _alone(tmp_path, nursery)
-    node.local_state, before = LocalState(tmp_path / "notes"), node.client_keypair
-    await node.store.transact(
-        lambda draft: draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True)), requestor="", request=""
-    )
-    (tmp_path / "cluster.new").mkdir()
-    await endpoints.rotate_shared_key(node.store.log)
-    assert node.client_keypair != before

@@ -11,17 +11,16 @@ import trio.testing
 from lxdnode.node.cluster.accept_join import PeerInfo
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.cluster.resync import (
-    KIND,
-    NAME,
     Resync,
     ResyncResponse,
     SavedMembership,
     load_membership,
-    persist_membership,
+    save_membership,
 )
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import Task, TaskRunner
 from lxdnode.node.tls import keypair
 from lxdnode.raft.fsm.state import State, apply
 from lxdnode.raft.fsm.watch import Watch
@@ -45,26 +44,13 @@ async def test_failed_peer_list_write_is_retried(tmp_path: Path, autojump_clock:
     in_the_way.write_text("")
     notes = LocalState(in_the_way)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(persist_membership, notes, _log())
+        nursery.start_soon(TaskRunner().run, _log(), [Task("save", lambda: save_membership(notes, _log()))])
         await trio.sleep(1)
         in_the_way.unlink()
         await trio.sleep(20)
         nursery.cancel_scope.cancel()
     place = load_membership(notes)
     assert place is not None and [one.address for one in place.members] == ["10.0.0.2:8443"]
-
-
-async def test_peer_list_differs_from_first_release_format(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock
-) -> None:
-    """The first release rewrites the file only if its peers differ. Otherwise fields unknown to it would go stale."""
-    notes = LocalState(tmp_path)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(persist_membership, notes, _log())
-        await trio.sleep(1)
-        nursery.cancel_scope.cancel()
-    place = notes.get(KIND, NAME, SavedMembership)
-    assert place is not None and [one.number for one in place.members] != [2]
 
 
 @pytest.mark.parametrize(("index", "port"), [(1, 2), (2, 1)], ids=["behind", "there"])

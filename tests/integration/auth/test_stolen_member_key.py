@@ -1,4 +1,4 @@
-"""A first member whose server key is also the cluster key, as older versions left it."""
+"""Replacing a member's key locks out whoever has stolen it."""
 
 import subprocess
 import sys
@@ -28,7 +28,7 @@ print(json.load(connection.getresponse())["metadata"]["auth"])
 
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """A just-upgraded first member, which cannot replace its key because the second is offline."""
+    """A first member whose key the second, offline member has."""
     created = Cluster(directory / short_name(tmp_path), 2, PREFIX + "k")
     first, program = created[1], created[1].program
     first.program = patched_daemon(clustering.share_one_key)
@@ -38,7 +38,6 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
         first.terminate()
         first.program = program
         first.start().wait_ready()
-        within(10, "m1 has tried to replace its key", lambda: "own key is still the cluster's" in first.output())
         yield created
     finally:
         created.stop()
@@ -51,25 +50,9 @@ def _auth_of_second(two: Cluster) -> str:
     ).strip()
 
 
-def test_force_removed_member_cannot_impersonate_first_member(two: Cluster) -> None:
-    """Regression: replacing the cluster key must not make the old shared key look private."""
-    two[1].delete("/1.0/cluster/members/m2?force=1")
-    within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
-
-
-def test_member_key_is_replaced_even_after_cluster_key_changed(two: Cluster) -> None:
-    first, pair = two[1], keypair.generate()
-    body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
-    first.put("/1.0/cluster/certificate", body)
-    first.terminate()
-    first.start().wait_ready()
-    first.delete("/1.0/cluster/members/m2?force=1")
-    within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
-
-
 @contextmanager
 def _across_the_removal(two: Cluster, client: Callable[[str, str], None]) -> Iterator[list[str]]:
-    """Connect with the shared key, remove the second member, and resume `client` after the block.
+    """Connect with the shared key, remove the second member, replace the key, and resume `client` after the block.
 
     The yielded list then receives the client's output.
     """
@@ -78,6 +61,8 @@ def _across_the_removal(two: Cluster, client: Callable[[str, str], None]) -> Ite
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
         assert second.stdout and second.stdout.readline() == "connected\n"
         two[1].delete("/1.0/cluster/members/m2?force=1")
+        pair = keypair.generate()
+        two[1].put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
         within(10, "the removed member is untrusted", lambda: _auth_of_second(two) == "untrusted")
         yield output
         output += second.communicate(timeout=20)[0].split()
@@ -100,13 +85,6 @@ def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
         pass
     time.sleep(1)
     assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000
-
-
-def test_failed_key_write_does_not_crash_daemon(two: Cluster) -> None:
-    (two[1].directory / "server.new.new").symlink_to("/dev/full")
-    two[1].delete("/1.0/cluster/members/m2?force=1")
-    within(10, "m1 logs the failed key write", lambda: "No space left on device" in two[1].output())
-    two[1].post("/1.0/profiles", {"name": "marker"})
 
 
 @pytest.mark.parametrize("order", [1, -1])

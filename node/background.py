@@ -1,0 +1,76 @@
+"""The table of the daemon's background tasks. `node/tasks.py` runs them."""
+
+from functools import partial
+
+import trio
+
+from lxdnode.node.cluster import health, resync, upgrade, voters
+from lxdnode.node.instances import logs
+from lxdnode.node.instances.failover import monitor as failover_monitor
+from lxdnode.node.instances.quota_repair import repair_quotas
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.reconcile.loop import ReconcileLoop
+from lxdnode.node.services import Services
+from lxdnode.node.storage.records import VOLUME_BACKUPS
+from lxdnode.node.tasks import Task
+from lxdnode.raft.node import RaftNode
+
+_MINUTE = 60.0
+_DAY = 86400.0
+
+
+def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Event) -> tuple[Task, ...]:
+    """Return the tasks that run as long as a Raft node does.
+
+    Args:
+        host_may_change: Set once the database is at least as new as the pools and networks on this host.
+    """
+    node = parts.node
+    storage = parts.storage
+    networks = parts.networks
+    containers = parts.containers
+    reconcilers = [one for owner in (storage, networks, parts.images, containers) for one in owner.reconcilers()]
+    on_host = partial(Task, after=host_may_change)
+    when_ready = partial(Task, after=node.ready)
+    return (
+        Task("lifecycle-events", partial(parts.events.follow, parts.history, raft)),
+        Task("event-forwarding", partial(parts.feeds.run, raft)),
+        Task("history", partial(parts.history.maintain, raft)),
+        Task("own-removal", partial(parts.departure.watch_removal, raft)),
+        Task("member-removals", partial(parts.cluster.removals.run_cleanup, raft)),
+        Task("voters", partial(voters.run, node, parts.cluster.removals, raft)),
+        Task("schema-version", partial(upgrade.raise_version, node, raft), tables=[MEMBERS.name]),
+        Task("member-list", partial(resync.save_membership, node.local_state, raft), tables=[MEMBERS.name]),
+        Task("member-reports", partial(node.members.send_reports, raft)),
+        Task("member-clocks", partial(health.watch_clocks, raft)),
+        Task("member-presence", partial(health.watch_presence, node, raft)),
+        Task("lease-expiry", partial(failover_monitor.run, node, raft)),
+        Task("certificate-expiry", parts.endpoints.warn_about_expiry, interval=_DAY),
+        Task("health-checks", parts.warnings.poll, delay=5 * _MINUTE, interval=5 * _MINUTE),
+        Task("launches", partial(containers.launches.run, raft)),
+        Task("listeners", partial(ReconcileLoop(parts.endpoints.reconcilers()).run, raft)),
+        node.deletion_retries.task,
+        on_host("reconcilers", partial(ReconcileLoop(reconcilers).run, raft)),
+        on_host("image-updates", partial(parts.updates.run, raft)),
+        on_host("abandoned-pool-changes", partial(storage.finalize_abandoned, raft)),
+        on_host("abandoned-network-changes", partial(networks.finalize_abandoned, raft)),
+        on_host("static-leases", partial(networks.sync_static_leases, raft)),
+        on_host("fan-names", partial(networks.fan_names.run, raft)),
+        on_host("network-repairs", partial(networks.repairs.run, containers.runner)),
+        # No event says that a pool fills up, or that the kernel has made it read-only.
+        when_ready("pool-usage", storage.usage_monitor.check, interval=_MINUTE),
+        when_ready("pool-health", storage.health.poll, interval=5.0),
+        when_ready("quota-repair", partial(repair_quotas, node, storage)),
+        when_ready("volume-recovery", storage.volumes.snapshots.recover_and_expire, delay=_MINUTE, interval=_MINUTE),
+        when_ready(
+            "volume-backups", storage.backups.expire, tables=[VOLUME_BACKUPS.name], interval=_MINUTE, pause=lambda: 0.5
+        ),
+        when_ready("move-cache", partial(storage.streams.move_cache.expire, raft)),
+        when_ready("image-replication", partial(parts.image_replicator.run, raft)),
+        when_ready("failover", partial(containers.failover.run, raft)),
+        when_ready("recovery-files", partial(containers.recovery_writer.run, raft)),
+        when_ready("log-expiry", partial(logs.remove_expired, node), interval=_DAY),
+        storage.scheduler.jobs.task(containers.runner.start_task),
+        containers.scheduler.jobs.task(containers.runner.start_task),
+        containers.refreshes.cleanup,
+    )

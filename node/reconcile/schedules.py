@@ -1,0 +1,118 @@
+"""Start the scheduled snapshots and expiries of instances and custom volumes when they are due.
+
+Each schedule has a cursor, the time up to which its snapshots have been taken. Rejected: matching the schedule against
+the current minute, as LXD does, which skips every due time that falls into a restart.
+"""
+
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import NamedTuple, Protocol
+
+import trio
+
+from lxdnode.node.errors import NotFound
+from lxdnode.node.state import Node
+from lxdnode.node.tasks import Task, Wakeup
+
+CLOCK_ERROR = 86400.0
+"""A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
+_MIN_SCAN_INTERVAL = 0.5
+_MAX_SLEEP = 60.0
+"""Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
+_RETRY_INTERVAL = 30.0
+_MAX_CONCURRENT_JOBS = 4
+
+
+class Job(NamedTuple):
+    """Work on one object.
+
+    Attributes:
+        run: Takes the object's ID, and does nothing if the job is no longer due.
+        subject: Describes the job in error messages.
+        due: Unix time, or infinity.
+    """
+
+    run: Callable[[str], Awaitable[None]]
+    id: str
+    subject: str
+    due: float
+
+
+class Expiring(Protocol):
+    """The record of a snapshot or backup."""
+
+    @property
+    def expires_at(self) -> float:
+        """Unix time, or 0 for never."""
+
+    @property
+    def phase(self) -> str:
+        """Only a `created` object expires."""
+
+
+def first_expiry(records: Iterable[Expiring]) -> float:
+    """Return the Unix time at which the first of the records expires, or infinity."""
+    dates = (record.expires_at for record in records if record.expires_at > 0 and record.phase == "created")
+    return min(dates, default=math.inf)
+
+
+class JobScheduler:
+    """Runs jobs concurrently when they are due, so that a busy or failing object does not delay the others.
+
+    Args:
+        name: Name of the background task.
+        tables: The tables from which `list_jobs` derives all present and future jobs.
+
+    Attributes:
+        limiter: Jobs hold this while they work on a pool.
+    """
+
+    def __init__(
+        self, node: Node, name: str, tables: Iterable[str], list_jobs: Callable[[], AsyncIterator[Job]]
+    ) -> None:
+        self._node = node
+        self._name = name
+        self._tables = tuple(tables)
+        self._list_jobs = list_jobs
+        self._wakeup = Wakeup()
+        self._active: set[tuple[object, str]] = set()
+        self._objects = 0
+        self.limiter = trio.CapacityLimiter(_MAX_CONCURRENT_JOBS)
+
+    def task(self, spawn: Callable[..., None]) -> Task:
+        """Return the background task. `spawn` starts a job, which must outlive a change of the Raft node."""
+        return Task(
+            self._name,
+            lambda: self._start_due_jobs(spawn),
+            after=self._node.ready,
+            tables=self._tables,
+            interval=_MAX_SLEEP,
+            pause=lambda: max(_MIN_SCAN_INTERVAL, self._objects / 1000),  # Keeps the share of the CPU constant.
+            wakeup=self._wakeup,
+        )
+
+    async def _start_due_jobs(self, spawn: Callable[..., None]) -> float:
+        earliest = math.inf
+        objects = set()
+        async for job in self._list_jobs():
+            objects.add(job.id)
+            if job.due > time.time():
+                earliest = min(earliest, job.due)
+            elif (job.run, job.id) not in self._active and not self._node.shutdown.is_set():
+                self._active.add((job.run, job.id))
+                spawn(self._run, job)
+        self._objects = len(objects)
+        return earliest - time.time()
+
+    async def _run(self, job: Job) -> None:
+        try:
+            await job.run(job.id)
+        except NotFound:  # The object has been deleted meanwhile.
+            await trio.sleep(_RETRY_INTERVAL)
+        except Exception as error:
+            self._node.tasks.report(self._name, error, job.subject)
+            await trio.sleep(_RETRY_INTERVAL)
+            self._node.tasks.statuses[self._name].errors.pop(job.subject, None)
+        self._active.remove((job.run, job.id))
+        self._wakeup.set()

@@ -1,0 +1,146 @@
+"""Run the daemon's background tasks. An error in one is logged, shown by `doctor` and in the metrics, and retried.
+
+Raft and the failover lease do not run here: a member must not stay up without them.
+"""
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from lxdnode.node.errors import Unavailable, error_message, first_exception, is_internal_error
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+
+_FIRST_RETRY = 1.0
+_LAST_RETRY = 30.0
+_RECOVERED_AFTER = 60.0
+"""Seconds without an error after which a task that has a loop of its own counts as healthy again."""
+
+
+class Wakeup:
+    """Requests that a task runs again. A request during a step causes one more step."""
+
+    def __init__(self) -> None:
+        self.event = trio.Event()
+
+    def set(self) -> None:
+        """Have the task run after this call."""
+        self.event.set()
+
+
+@dataclass(frozen=True)
+class Task:
+    """Background work, and when to do it. All times are in seconds.
+
+    Attributes:
+        name: Shown in the log, by `doctor` and in the metrics.
+        step: Does the work that is due, and may return the time until more is. A task that follows a stream of events
+            has a step that never returns.
+        after: The first step waits for this event, and then for `delay`.
+        tables: A change in one of these causes a step.
+        interval: Longest time between two steps.
+        pause: Returns the shortest time between two steps, so that a burst of changes causes only a few.
+    """
+
+    name: str
+    step: Callable[[], Awaitable[float | None]]
+    after: trio.Event | None = None
+    delay: float = 0.0
+    tables: Sequence[str] = ()
+    interval: float = math.inf
+    pause: Callable[[], float] = lambda: 0.0
+    wakeup: Wakeup = field(default_factory=Wakeup)
+
+
+@dataclass
+class TaskStatus:
+    """The results of a task since the daemon started.
+
+    Attributes:
+        succeeded_at: Unix time at which a step last returned, or 0.
+        errors: The errors that are being retried, by the object that they concern. The key of the step itself is "".
+    """
+
+    succeeded_at: float = 0.0
+    failures: int = 0
+    errors: dict[str, str] = field(default_factory=dict)
+
+
+class TaskRunner:
+    """Runs tasks and keeps their `statuses`, by task name."""
+
+    def __init__(self) -> None:
+        self.statuses: defaultdict[str, TaskStatus] = defaultdict(TaskStatus)
+
+    async def run(self, raft: RaftNode, tasks: Iterable[Task]) -> None:
+        """Run the tasks until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for task in tasks:
+                nursery.start_soon(self._repeat, raft, task, name=task.name)
+
+    def report(self, name: str, error: Exception, subject: str = "") -> None:
+        """Record an error of a task, and log it unless it is a repetition. A lost quorum is no fault of the task."""
+        cause = first_exception(error)
+        message = error_message(cause)
+        if isinstance(cause, Unavailable):
+            logger.info("background task is waiting for the cluster", task=name, error=message)
+            return
+        status = self.statuses[name]
+        message = f"{subject}: {message}" if subject else message
+        if status.errors.get(subject) != message:
+            trace = error if is_internal_error(cause) else None
+            logger.error("background task failed; will retry", task=name, error=message, exc_info=trace)
+        status.errors[subject] = message
+        status.failures += 1
+
+    async def _repeat(self, raft: RaftNode, task: Task) -> None:
+        if task.after:
+            await task.after.wait()
+        async with trio.open_nursery() as nursery:
+            if task.tables:
+                await nursery.start(_watch, raft, task)
+            if task.delay:
+                await trio.sleep(task.delay)
+            while True:
+                task.wakeup.event = trio.Event()
+                due_in = await self._step_until_success(task)
+                with trio.move_on_after(task.interval if due_in is None else min(max(due_in, 0), task.interval)):
+                    await task.wakeup.event.wait()
+                await trio.sleep(task.pause())
+
+    async def _step_until_success(self, task: Task) -> float | None:
+        status = self.statuses[task.name]
+        retry = _FIRST_RETRY
+        while True:
+            try:
+                async with trio.open_nursery() as nursery:
+                    if "" in status.errors and not task.tables and task.interval == math.inf:
+                        nursery.start_soon(_forget_error, status)
+                    due_in = await task.step()
+                    nursery.cancel_scope.cancel()
+            except Exception as error:
+                retry = min(2 * retry, _LAST_RETRY) if "" in status.errors else _FIRST_RETRY
+                self.report(task.name, error)
+                await trio.sleep(min(retry, task.interval))
+            else:
+                status.errors.pop("", None)
+                status.succeeded_at = time.time()
+                return due_in
+
+
+async def _watch(raft: RaftNode, task: Task, task_status: trio.TaskStatus[None]) -> None:
+    async with raft.watch(*task.tables) as changes:
+        task_status.started()
+        async for _ in changes:
+            task.wakeup.set()
+
+
+async def _forget_error(status: TaskStatus) -> None:
+    await trio.sleep(_RECOVERED_AFTER)
+    status.errors.pop("", None)
