@@ -40,15 +40,19 @@ async def send_volume(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/<id>/files", permission=Permission.ADMIN, websocket=True)
 async def send_files(request: ApiRequest) -> None:
-    """Send a running container's volume by rsync during a live move.
+    """Send the volume of a container that is being moved, or that of its snapshot `snapshot`, by rsync.
 
-    `last=1` marks the final pass, made once the container is frozen.
+    `last=1` marks the final pass over these files. `in_place=1` means that the caller overwrites changed files.
     """
     if request.caller.member is None:
         raise Forbidden()
     await request.socket.accept()
     await request.services.containers.moves.send_files(
-        request.arguments["id"], request.socket, request.query.get("last") == "1"
+        request.arguments["id"],
+        request.socket,
+        request.query.get("snapshot", ""),
+        is_last=request.query.get("last") == "1",
+        in_place=request.query.get("in_place") == "1",
     )
 
 

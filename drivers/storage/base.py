@@ -389,6 +389,10 @@ class Driver(ABC):
                 )
                 undo.add(f"remove {target}", self.delete_volume, target)
 
+    async def sized_for_copy(self, target: Volume, source: Volume, origin: "Driver") -> Volume:
+        """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
+        return target
+
     async def check_restore(self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume]) -> None:  # noqa: B027  # Only ZFS refuses.
         """Raise `RestoreRefused` if a restore, refresh or rebuild must not begin.
 

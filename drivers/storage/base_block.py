@@ -93,7 +93,7 @@ class BlockDriver(MountingDriver):
     async def _is_usable(self, volume: Volume) -> bool:
         return not await filesystems.needs_remount(self.path(volume))
 
-    async def _sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
+    async def sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
         if not isinstance(origin, BlockDriver) or target.config.get("size"):
             return target
         return Volume(target.kind, target.name, {**target.config, "size": str(await origin._size(source))})

@@ -74,10 +74,6 @@ class MountingDriver(Driver):
         """Return whether `target`, with its configured size, can be created as a clone of `source`."""
         return True
 
-    async def _sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
-        """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
-        return target
-
     @abstractmethod
     async def _clone(self, source: Volume, target: Volume) -> None:
         """Create `target` as a point-in-time clone of `source`."""
@@ -242,7 +238,7 @@ class MountingDriver(Driver):
                 await self._expose(target)
             return self.path(target)
         async with Rollback() as undo:
-            await self.create_volume(await self._sized_for_copy(target, source, origin))
+            await self.create_volume(await self.sized_for_copy(target, source, origin))
             undo.add(f"remove {target}", self.delete_volume, target)
             async with origin.mounted(source) as files, self.mounted(target) as path:
                 await fsutil.copy_into_empty(files, path, limit=origin.config.get("rsync.bwlimit", ""), freezer=freezer)

@@ -18,7 +18,7 @@ from lxdnode.drivers.linux import fsync, inode_flags, large_files, mountinfo
 from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage.base import Freezer, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
-from lxdnode.drivers.storage.rsync import EXACT_TIMES, VANISHED, Destination
+from lxdnode.drivers.storage.rsync import EXACT_TIMES, IN_PLACE, VANISHED, Destination
 
 _OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--numeric-ids", "--stderr=all")
 """Without `--stderr=all`, rsync's writer passes its errors to another process, which may be killed before printing
@@ -108,13 +108,17 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
     await _rsync(source, Destination(target), "--checksum", limit)
 
 
-async def copy_changes(source: Path, target: Destination, *, limit: str = "", is_repeated: bool = False) -> None:
+async def copy_changes(
+    source: Path, target: Destination, *, limit: str = "", is_repeated: bool = False, in_place: bool = False
+) -> None:
     """Copy like `copy` to a destination with earlier versions of the files.
 
     Args:
         is_repeated: A pass has just been made, so read only the files whose size or modification time differs.
+        in_place: Overwrite only the changed blocks of a file. See `rsync.IN_PLACE`.
     """
-    await _rsync(source, target, EXACT_TIMES, limit, *(() if is_repeated else ("--checksum",)))
+    extra = (*IN_PLACE, "--no-whole-file") if in_place else ()
+    await _rsync(source, target, EXACT_TIMES, limit, *extra, *(() if is_repeated else ("--checksum",)))
 
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:

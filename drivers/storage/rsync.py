@@ -22,6 +22,8 @@ _RECEIVER = ("--server", "-vlogDtpre.iLsfx", "--numeric-ids", "--devices", "--pa
 EXACT_TIMES = "--modify-window=-1"
 """Receiver option that compares times to the nanosecond, since a running container keeps writing after the first pass.
 """
+IN_PLACE = ("--inplace", "--delete-before")
+"""Options that need no space for two versions. The destination must have no hard links (`prepare_for_rsync`)."""
 _FEATURES = {
     "xattrs": ("--xattrs", "--filter=-x security.selinux"),
     "delete": ("--delete",),
@@ -29,6 +31,7 @@ _FEATURES = {
     "links": ("--hard-links",),
     "acls": ("--acls",),
     "checksum": ("--checksum",),
+    "in_place": IN_PLACE,
 }
 FEATURES = frozenset(_FEATURES)
 """Optional rsync features, on which both sides must agree. LXD knows only the first three. `checksum` compares all file
@@ -60,11 +63,14 @@ class Destination:
         directory: Directory in the volume that receives the files.
         bases: Directories in the volume with earlier versions of the files. Unchanged files become hard links to those,
             and changed ones need only their differences.
+        basis: For `receive` into an empty volume, another volume with earlier versions of the files. Only differences
+            are sent, and no file is assumed to be unchanged because of its size and time.
     """
 
     volume: Path
     directory: str = ""
     bases: tuple[str, ...] = ()
+    basis: Path | None = None
 
     async def options(self) -> list[str]:
         """Return the options for the receiving rsync."""
@@ -131,10 +137,13 @@ async def receive(
         DriverError: rsync failed. Files received so far are kept.
     """
     target = Destination(target) if isinstance(target, Path) else target
-    own = (EXACT_TIMES, "--no-inc-recursive") if list_first else (EXACT_TIMES,)
+    own = [EXACT_TIMES, "--no-inc-recursive"] if list_first else [EXACT_TIMES]
+    if target.basis:
+        own += ["--copy-dest=/basis", "--ignore-times"]
     async with sandbox.running(
         *("rsync", *_RECEIVER, *own, *_options(features), *await target.options(), ".", target.argument),
         name=f"receiving {target.volume}",
+        reads={"/basis": target.basis} if target.basis else None,
         writes={"/volume": target.volume},
         allowed=(0, VANISHED),
         stdin=subprocess.PIPE,

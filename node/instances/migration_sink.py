@@ -23,9 +23,10 @@ from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
 from lxdnode.node.migration.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
 from lxdnode.node.state import Node
-from lxdnode.node.storage.import_checks import CheckpointValidator, populate_volume
+from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.snapshots_db import check_name
+from lxdnode.node.storage.transfer import updates_in_place
 from lxdnode.node.store.tables import View
 
 FINAL = "final"
@@ -65,6 +66,7 @@ class InstanceSink:
         self._on_reserved = on_reserved
         self._with_checkpoints = with_checkpoints
         self._sink = Sink(sockets, report, live=live)
+        self._is_refresh = False
 
     @property
     def is_live(self) -> bool:
@@ -86,14 +88,15 @@ class InstanceSink:
         """The ID map by which the source's files are shifted on disk."""
         return idmap.encode(self._sink.header.idmap)
 
-    async def meet(self, pool: str) -> tuple[Snapshot, ...]:
+    async def exchange_headers(self, pool: str) -> tuple[Snapshot, ...]:
         """Exchange migration headers with the source, and return the snapshots that it will send, oldest first."""
         self._on_reserved()
         snapshots = await self.receive_header()
         # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
         is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
         native = "" if is_limited else self._storage.streams.accepted_format(pool, is_admin=self._is_admin)
-        await self._sink.send_header(self._storage.driver(pool).config, native=native)
+        driver = self._storage.driver(pool)
+        await self._sink.send_header(driver.config, native=native, in_place=updates_in_place(driver))
         return snapshots
 
     async def receive_header(self) -> tuple[Snapshot, ...]:
@@ -114,14 +117,25 @@ class InstanceSink:
             )
         pool = expand(self._node.store.view(), self._id).container.pool
         await self._sink.send_header(self._storage.driver(pool).config, only=snapshots)
+        self._is_refresh = True
+
+    @property
+    def is_incremental(self) -> bool:
+        """Whether a pass can update the files of the previous one."""
+        return self._sink.compares_contents
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
-        """Receive the next volume of a refresh: a snapshot, or the container if `snapshot` is ""."""
+        """Receive the next volume: a snapshot, or the container if `snapshot` is ""."""
         name = f"{expand(self._node.store.view(), self._id).name}/{snapshot}".rstrip("/")
         receive = partial(self._sink.receive_files, name=name)
         await stage.update(receive)
-        if not snapshot and self._sink.header.criu is not None:  # The source is running: receive the final delta.
+        # A running source sends a final delta. For a new container, a checkpoint may come first: see `_fill`.
+        if self._is_refresh and not snapshot and self._sink.header.criu is not None:
             await stage.update(partial(receive, is_repeated=True), is_repeated=True)
+
+    async def validate(self, path: Path, snapshot: str) -> None:
+        """Validate and sync the received files of a snapshot, or of the container if `snapshot` is ""."""
+        await validate_volume(path, self._checkpoint_validator(snapshot) if snapshot else None)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
         """Receive the snapshot volumes, then the container's root volume."""
@@ -136,16 +150,12 @@ class InstanceSink:
             validators = {
                 snapshot.name: validator
                 for snapshot in sink.header.snapshots
-                if (validator := self.checkpoint_validator(snapshot.name))
+                if (validator := self._checkpoint_validator(snapshot.name))
             }
             await storage.receive_from_server(pool, name, sink, validators, size)
             return
-        for snapshot in sink.header.snapshots:
-            fill = partial(sink.receive_files, name=f"{name}/{snapshot.name}")
-            await storage.snapshots.fill(
-                pool, name, snapshot.name, fill, size, self.checkpoint_validator(snapshot.name)
-            )
-        await storage.fill_container(pool, name, partial(sink.receive_files, name=name), size)
+        snapshots = [snapshot.name for snapshot in sink.header.snapshots]
+        await storage.receive_container(pool, name, snapshots, size, self, self.validate)
         path = storage.container_path(pool, name)
         incoming = InstancePaths(self._node.directory, name).devices / "coming"
         if self.is_live:
@@ -153,13 +163,14 @@ class InstanceSink:
             await sink.receive_files(incoming, f"{name} (processes)", CRIU_SOCKET)
             await self._validate_checkpoint("the container", incoming / FINAL)
         if sink.header.criu is not None:  # The source was running: receive the final delta.
-            await populate_volume(path, partial(sink.receive_files, name=name))
+            await sink.receive_files(path, name, is_repeated=True)
+            await self.validate(path, "")
         if self.is_live:
             (path / STATE).mkdir(mode=0o700)
             await fsutil.copy_into_empty(incoming / FINAL, path / STATE)
             await fsutil.remove(incoming)
 
-    def checkpoint_validator(self, snapshot: str) -> CheckpointValidator | None:
+    def _checkpoint_validator(self, snapshot: str) -> CheckpointValidator | None:
         """Return the validator for a snapshot's checkpoint, or None if the checkpoint is not transferred."""
         is_stateful = any(sent.stateful for sent in self._sink.header.snapshots if sent.name == snapshot)
         return (

@@ -10,7 +10,9 @@ A rebuild (API extension `instances_rebuild`) replaces the files in the same way
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Protocol
 
 import msgspec
@@ -20,9 +22,9 @@ import trio
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil, rsync
-from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
-from lxdnode.drivers.storage.refresh import Stage, Transfer, delete_replaced_files, stage_for
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import Freezer, Kind, Volume
+from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents, snapshot_db
@@ -36,8 +38,9 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
-from lxdnode.node.storage.import_checks import CheckpointValidator, trust_checkpoint, validate_volume
+from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.transfer import LocalSource, Receiver, Source, while_frozen
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task
 
@@ -45,7 +48,7 @@ logger = structlog.get_logger(__name__)
 _DISK_IDMAP = "volatile.last_state.idmap"
 
 
-class RefreshSource(Protocol):
+class RefreshSource(Source, Protocol):
     """The source of a refresh: a container on this member, or an incoming migration."""
 
     @property
@@ -55,11 +58,8 @@ class RefreshSource(Protocol):
     async def request(self, snapshots: Collection[str]) -> None:
         """Announce which snapshots will be transferred."""
 
-    async def transfer(self, stage: Stage, snapshot: str) -> None:
-        """Update the stage to the files of a snapshot, or of the container if `snapshot` is ""."""
-
-    def checkpoint_validator(self, snapshot: str) -> CheckpointValidator | None:
-        """Return the validator for a snapshot's checkpoint, or None if the checkpoint is to be deleted."""
+    async def validate(self, path: Path, snapshot: str) -> None:
+        """Validate and sync the received files of a snapshot, or of the container if `snapshot` is ""."""
 
 
 class Refreshes:
@@ -94,12 +94,11 @@ class Refreshes:
                     snapshots = [snapshot for _, snapshot in snapshot_db.list_snapshots(view, origin.id)]
                 if not origin.allow_inconsistent:
                     freezer = freezer_for(self._containers.runner.live(origin.id))
-            source = _LocalSource(
-                self._storage.driver(container.pool),
-                instance.qualified_name,
-                instance.local.get(_DISK_IDMAP, "[]"),
-                freezer,
-            )
+            name = instance.qualified_name
+            parts = {one.name: Volume(Kind.SNAPSHOT, f"{name}/{one.name}") for one in snapshots or ()}
+            parts[""] = Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name)
+            driver = self._storage.driver(container.pool)
+            source = _LocalSource(driver, parts, freezer, disk_idmap=instance.local.get(_DISK_IDMAP, "[]"))
             await self.refresh(id, source, snapshots, requestor)
 
     async def refresh(
@@ -212,26 +211,22 @@ class Refreshes:
         gained: dict[str, Snapshot],
         requestor: str,
     ) -> None:
-        driver, stage = self._storage.driver(container.pool), self._stage(container, intent)
-
-        async def transfer(snapshot: str) -> None:
-            with interruptible():
-                await source.transfer(stage, snapshot)
-                async with driver.mounted(stage.volume) as path:
-                    await validate_volume(path, source.checkpoint_validator(snapshot) if snapshot else None)
-
+        driver = self._storage.driver(container.pool)
+        stage = self._stage(container, intent)
+        receiver = Receiver(driver, source, source.validate)
         await self._reserve(id, intent.stage, _stage_record(container), requestor)
         await stage.create()
         for key, snapshot in gained.items():
             await self._reserve(id, key, snapshot, requestor)
-            await transfer(snapshot.name)
             with interruptible():
+                await receiver.run_pass(stage, snapshot.name)
                 await driver.copy_volume(stage.volume, _pending_volume(container, key))
         limit = self._storage.disk_limit(container.pool, container.project)
         size = root_quota(expand(self._node.store.view(), id))
         # On a `dir` pool, the files arrive within the container's own quota.
         async with limit.filling(stage.volume, size) if driver.clones_volumes else nullcontext():
-            await transfer("")
+            with interruptible():
+                await receiver.run_pass(stage, "")
 
     async def _finish(self, id: str, requestor: str) -> None:
         """Finish or roll back a container's unfinished refresh, if it has one. The caller must hold its lock."""
@@ -318,43 +313,26 @@ class Refreshes:
         await self._node.store.transact(rule, requestor=requestor, request=request, waits=True)
 
 
-class _LocalSource:
-    """A container or snapshot on this member as the source of a refresh.
+@dataclass(frozen=True, kw_only=True)
+class _LocalSource(LocalSource):
+    """A container or snapshot on this member as the source of a refresh."""
 
-    Args:
-        name: Qualified name of the container, or `CONTAINER/SNAPSHOT`.
-        freezer: Freezes the running container for a second pass over its files.
-    """
-
-    def __init__(self, driver: Driver, name: str, disk_idmap: str, freezer: Freezer | None) -> None:
-        self._driver = driver
-        self._name = name
-        self._freezer = freezer
-        self.disk_idmap = disk_idmap
+    disk_idmap: str
 
     async def request(self, snapshots: Collection[str]) -> None:
         pass
 
-    async def transfer(self, stage: Stage, snapshot: str) -> None:
-        name = f"{self._name}/{snapshot}" if snapshot else self._name
-        async with self._driver.mounted(Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name)) as path:
-            copy = partial(fsutil.copy_changes, path, limit=self._driver.config.get("rsync.bwlimit", ""))
-            if snapshot or self._freezer is None:
-                await stage.update(copy)
-                return
-            await fsutil.sync(path)  # A write through mmap updates the modification time only if the page was clean.
-            await stage.update(copy)
-            await fsutil.sync(path)
-            catch_up = partial(copy, is_repeated=True)
-            await stage.update(partial(_while_frozen, self._freezer, catch_up), is_repeated=True)
+    async def validate(self, path: Path, snapshot: str) -> None:
+        await validate_volume(path, trust_checkpoint if snapshot else None)
 
-    def checkpoint_validator(self, snapshot: str) -> CheckpointValidator:
-        return trust_checkpoint
-
-
-async def _while_frozen(freezer: Freezer, transfer: Transfer, destination: rsync.Destination) -> None:
-    async with freezer():
-        await transfer(destination)
+    async def _copy_running(
+        self, stage: Stage, path: Path, copy: Callable[..., Awaitable[None]], freezer: Freezer
+    ) -> None:
+        """Keep the freeze short, because refreshes recur: the second pass compares only sizes and times."""
+        await fsutil.sync(path)  # A write through mmap updates the modification time only if the page was clean.
+        await stage.update(copy)
+        await fsutil.sync(path)
+        await stage.update(partial(while_frozen, freezer, partial(copy, is_repeated=True)), is_repeated=True)
 
 
 def _stage_record(container: Instance) -> Snapshot:

@@ -6,7 +6,7 @@ not write to the database.
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext
-from functools import partial
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -30,7 +30,9 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
+from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.transfer import TarballSource
 
 
 def root_size(instance: Expanded) -> str:
@@ -141,15 +143,19 @@ class RootVolumes:
             await self._storage.copy_container(pool, name, copied, snapshots, size, freeze)
 
     async def _unpack(self, pool: str, name: str, size: str, origin: source.BackupSource) -> None:
+        saved = [snapshot.name for snapshot in origin.snapshots]
         if origin.backend:
-            saved = [snapshot.name for snapshot in origin.snapshots]
             await self._storage.unpack_container(pool, name, origin.path, origin.backend, saved, origin.inner, size)
             return
-        unpack = partial(archive.unpack, origin.path)
-        await self._storage.fill_container(pool, name, partial(unpack, archive.CONTAINER), size)
-        for snapshot in origin.snapshots:
-            fill = partial(unpack, f"{archive.SNAPSHOTS}/{snapshot.name}")
-            await self._storage.snapshots.fill(pool, name, snapshot.name, fill, size)
+
+        async def unpack(snapshot: str, path: Path) -> None:
+            await archive.unpack(
+                origin.path, f"{archive.SNAPSHOTS}/{snapshot}" if snapshot else archive.CONTAINER, path
+            )
+
+        await self._storage.receive_container(
+            pool, name, saved, size, TarballSource(unpack), lambda path, _snapshot: validate_volume(path, None)
+        )
 
     @asynccontextmanager
     async def resizing(self, instance: Expanded, wanted: Mapping[str, Any]) -> AsyncIterator[None]:
@@ -377,7 +383,7 @@ async def _source_snapshots(origin: InstanceSource, pool: str) -> tuple[Snapshot
     """Return the snapshots that are created together with the container from its source."""
     match origin:
         case source.MigrationSource():
-            return await origin.sink.meet(pool)
+            return await origin.sink.exchange_headers(pool)
         case source.CopySource() | source.BackupSource():
             return origin.snapshots
     return ()

@@ -58,10 +58,11 @@ CRIU_SOCKET = "criu"
 SOCKET_NAMES = (CONTROL, FS_SOCKET)
 LIVE_SOCKET_NAMES = (*SOCKET_NAMES, CRIU_SOCKET)
 _FIRST_PASS_CHECKSUM = frozenset({"first_pass_checksum"})
-"""The feature with which a refresh compares contents, since a file can change and keep its size and time. The second
-pass over a running source does not, because that source is frozen meanwhile.
+"""The feature with which a pass over earlier files compares contents, since a file can change and keep its size and
+time. The second pass over a running source does not, because that source is frozen meanwhile.
 """
-_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls"}) | _FIRST_PASS_CHECKSUM
+_IN_PLACE = frozenset({"in_place"})
+_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls"}) | _FIRST_PASS_CHECKSUM | _IN_PLACE
 """Features that the source always offers. LXD knows only the first two."""
 _COMPRESS = frozenset({"compress"})
 _HEADER_TIMEOUT = 30.0
@@ -257,7 +258,9 @@ async def _receive_sink_header(control: Socket) -> Header:
 def _features_of_pass(agreed: frozenset[str], is_repeated: bool) -> frozenset[str]:
     """Return the rsync features that both sides use for one volume."""
     features = agreed & rsync.FEATURES
-    return features | {"checksum"} if agreed & _FIRST_PASS_CHECKSUM and not is_repeated else features
+    if is_repeated:
+        return features - _IN_PLACE
+    return features | {"checksum"} if agreed & _FIRST_PASS_CHECKSUM else features
 
 
 class _Sender:
@@ -364,6 +367,11 @@ class Sink:
         self.header = await compute(decode_header, await _binary(self._control))
         return self.header
 
+    @property
+    def compares_contents(self) -> bool:
+        """Whether the source can update earlier files reliably. LXD compares only sizes and times."""
+        return self.header.features >= {"delete", *_FIRST_PASS_CHECKSUM}
+
     async def send_header(
         self,
         pool_config: Mapping[str, str],
@@ -371,6 +379,7 @@ class Sink:
         native: str = "",
         is_block: bool = False,
         only: Collection[str] | None = None,
+        in_place: bool = False,
     ) -> None:
         """Send the sink's migration header, which selects the transfer method.
 
@@ -379,9 +388,12 @@ class Sink:
             native: Name of the stream format to accept, if any.
             is_block: Expect block volumes, each to be read with `receive_stream`.
             only: For a refresh, the names of the missing snapshots.
+            in_place: Overwrite the files of the previous snapshot in place, if the source supports that.
         """
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
-        if only is not None:
+        if not (in_place and self.header.snapshots):
+            self._features -= _IN_PLACE
+        if only is not None or self.header.snapshots:
             self._features |= self.header.features & _FIRST_PASS_CHECKSUM
         if is_false(pool_config.get("rsync.compression")):
             self._features -= _COMPRESS
@@ -403,7 +415,7 @@ class Sink:
         """Receive the next volume into `path` with rsync, or the checkpoint if `socket` is the CRIU websocket.
 
         Args:
-            is_repeated: This is the second pass of a refresh from a running container.
+            is_repeated: This is the second pass over a running container.
         """
         files = FilesystemChannel(await self._sockets.get(socket), name, self._report)
         features = _features_of_pass(self._features, is_repeated)

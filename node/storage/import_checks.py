@@ -6,8 +6,6 @@ from pathlib import Path
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, rootfs_of
 
-Fill = Callable[[Path], Awaitable[None]]
-"""Callable that writes a volume's contents to the given path."""
 CheckpointValidator = Callable[[Path], Awaitable[None]]
 """Callable that validates the CRIU checkpoint of an imported volume, raising DriverError or NodeError to reject it."""
 
@@ -16,24 +14,22 @@ async def trust_checkpoint(state: Path) -> None:
     """Accept any checkpoint. This is the validator for volumes sent by a cluster member, which is trusted."""
 
 
-async def populate_volume(path: Path, fill: Fill, validate_checkpoint: CheckpointValidator | None = None) -> None:
-    """Populate a volume from an external source, validate it and sync it.
+async def validate_trusted(path: Path, snapshot: str) -> None:
+    """Validate and sync a pass from this cluster, keeping its checkpoint."""
+    await validate_volume(path, trust_checkpoint)
+
+
+async def validate_volume(path: Path, validate_checkpoint: CheckpointValidator | None) -> None:
+    """Validate and sync a volume that has been populated from an external source.
 
     Args:
         path: Mount point of the volume.
-        fill: Writes the contents.
         validate_checkpoint: Validates the CRIU checkpoint. If None, the checkpoint is deleted, because restoring an
             untrusted one grants root on the host.
 
     Raises:
         DriverError: rootfs is missing or is not a real directory.
     """
-    await fill(path)
-    await validate_volume(path, validate_checkpoint)
-
-
-async def validate_volume(path: Path, validate_checkpoint: CheckpointValidator | None) -> None:
-    """Validate and sync a volume that has been populated from an external source. See `populate_volume`."""
     rootfs_of(path)
     await fsutil.remove(path / BACKUP_YAML)
     if validate_checkpoint is None:

@@ -8,7 +8,6 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 
 SNAPSHOTS = "snapshots"
@@ -54,24 +53,6 @@ class SnapshotVolumes:
         driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, container)
         await driver.copy_volume(source, _volume(container, name), freezer=freeze)
         self.link(pool, container)
-
-    async def fill(
-        self,
-        pool: str,
-        container: str,
-        name: str,
-        fill: Fill,
-        size: str = "",
-        validate_checkpoint: CheckpointValidator | None = None,
-    ) -> None:
-        """Create a snapshot volume, populate it by calling `fill` with its path, and validate the contents."""
-        driver, volume = self._pools.driver(pool), _volume(container, name, size)
-        async with Rollback() as undo:
-            await driver.create_volume(volume)
-            undo.add(f"delete {volume}", driver.delete_volume, volume)
-            async with driver.mounted(volume) as path:
-                await populate_volume(path, fill, validate_checkpoint)
-            self.link(pool, container)
 
     async def copy_to_container(
         self, pool: str, name: str, source_pool: str, source: str, snapshot: str, size: str = ""

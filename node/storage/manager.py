@@ -17,16 +17,17 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import Instance
+from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.image_volumes import ImageVolumes
-from lxdnode.node.storage.import_checks import CheckpointValidator, Fill, populate_volume
+from lxdnode.node.storage.import_checks import CheckpointValidator
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, container_volumes
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer, TransferSpec
 from lxdnode.node.storage.pool_health import PoolHealth
@@ -258,21 +259,26 @@ class Storage(Pools):
         await self.disk_limit(pool, project).check_source(
             self.driver(source.pool), sources[-1], parse_size(size), own_name
         )
-        await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), freezer=freeze)
+        await transfer.copy(self.driver(pool), self.driver(source.pool), sources, targets, freezer=freeze)
         self.link_all(pool, name)
 
-    async def fill_container(
-        self, pool: str, name: str, fill: Fill, size: str = "", validate_checkpoint: CheckpointValidator | None = None
+    async def receive_container(
+        self,
+        pool: str,
+        name: str,
+        snapshots: Sequence[str],
+        size: str,
+        source: transfer.Source,
+        validate: transfer.Validate,
     ) -> None:
-        """Create a container's root volume, populate it by calling `fill` with its path, and validate the contents."""
-        driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
-        async with Rollback() as undo:
-            path = await driver.create_volume(volume)
-            undo.add(f"delete {volume}", driver.delete_volume, volume)
-            limit = self.disk_limit(pool, split_qualified(name)[0])
-            async with driver.mounted(volume), limit.filling(volume, parse_size(size)):
-                await populate_volume(path, fill, validate_checkpoint)
-            self.link(name, path)
+        """Create the volumes of a container and its snapshots, oldest first, from the files of a source."""
+        if len(set(snapshots)) < len(snapshots):
+            raise NodeError("The source server sent two snapshots with the same name")
+        parts = dict(zip([*snapshots, ""], container_volumes(name, snapshots, size), strict=True))
+        is_limited = self.disk_limit(pool, split_qualified(name)[0]).needs_transfer_quota
+        sizes = {"": parse_size(size)} if is_limited else {}
+        await transfer.Receiver(self.driver(pool), source, validate, sizes).receive(parts)
+        self.link_all(pool, name)
 
     async def unpack_container(
         self,
@@ -288,10 +294,10 @@ class Storage(Pools):
         await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
         self.link_all(pool, name)
 
-    async def receive_from_member(self, transfer: TransferSpec, chunks: AsyncIterator[bytes], size: str = "") -> None:
+    async def receive_from_member(self, spec: TransferSpec, chunks: AsyncIterator[bytes], size: str = "") -> None:
         """Create the volumes of a container and its snapshots from the send streams of another cluster member."""
-        await self.streams.receive_from_member(transfer, chunks, size)
-        self.link_all(transfer.pool, transfer.name)
+        await self.streams.receive_from_member(spec, chunks, size)
+        self.link_all(spec.pool, spec.name)
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str = ""
@@ -306,8 +312,11 @@ class Storage(Pools):
         self.snapshots.link(pool, name)
 
     async def recover(self) -> None:
-        """Clean up optimized transfers and volume operations that a daemon crash interrupted."""
+        """Clean up transfers and volume operations that a daemon crash interrupted."""
         await self.streams.recover()
+        for driver in self.mounted_drivers():
+            with log_recovery_errors(pool=driver.pool):
+                await transfer.delete_stale(driver)
         await self.volumes.recover()
 
     async def delete_container(self, pool: str, name: str, snapshots: Iterable[str]) -> None:

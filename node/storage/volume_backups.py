@@ -8,17 +8,18 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import STREAM_FORMATS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.local_state import log_recovery_errors
@@ -26,7 +27,6 @@ from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volume_backup_format, volume_backups_db, volumes_db
-from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.records import (
     POOLS,
@@ -39,6 +39,7 @@ from lxdnode.node.storage.records import (
     volume_backup_path,
     volume_prefix,
 )
+from lxdnode.node.storage.transfer import Receiver, TarballSource, size_of
 from lxdnode.node.storage.volume_backup_format import VolumeIndex
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent, VolumeCopies
 from lxdnode.node.storage.volume_migrations import drop_unsupported_keys, validated_snapshots
@@ -202,33 +203,32 @@ class VolumeBackups:
         snapshots = await compute(validated_snapshots, saved, driver)
         is_limited = self._copies.needs_transfer_quota(target)
 
+        async def unpack(snapshot: str, path: Path) -> None:
+            await archive.unpack(plain, archive.volume_member(snapshot), path, with_top=True)
+
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
-            parts = {archive.volume_member(name): part for name, part in {**snapshots, "": volume}.items()}
+            parts = {**snapshots, "": volume}
             async with Rollback() as undo:
                 undo.add(f"delete {volume}", driver.delete_volume, volume)
                 with interruptible():
                     if index.optimized:
-                        await self._streams.unpack_volumes(driver.pool, plain, index.backend, {**snapshots, "": volume})
+                        await self._streams.unpack_volumes(driver.pool, plain, index.backend, parts)
                         return
-                    for member, part in parts.items():
-                        await _unpack(
-                            driver, part, plain, member, is_block=target.volume.is_block, is_limited=is_limited
-                        )
+                    source = _DiskImages(driver, plain) if target.volume.is_block else TarballSource(unpack)
+                    sizes = {name: size_of(part) for name, part in parts.items() if is_limited}
+                    await Receiver(driver, source, sizes=sizes).receive(parts)
 
         await self._copies.create(target, VolumeContent(snapshots, fill))
 
 
-async def _unpack(
-    driver: Driver, volume: HostVolume, plain: Path, member: str, *, is_block: bool, is_limited: bool
-) -> None:
-    """Create a volume from a directory or disk image in an uncompressed tarball, under a quota if `is_limited`."""
-    await driver.create_volume(volume)
-    if is_limited:
-        await driver.set_quota(volume, TRANSFER_QUOTA_FACTOR * parse_size(volume.config.get("size", "")))
-    async with driver.mounted(volume) as path:
-        if is_block:
-            async with aclosing(archive.stream_member(plain, f"{member}.img")) as chunks:
-                await driver.write_disk(volume, chunks)
-        else:
-            await archive.unpack(plain, member, path, with_top=True)
-        await fsutil.sync(path)
+@dataclass(frozen=True)
+class _DiskImages:
+    """The disk images in an uncompressed tarball, as the source of a block volume in the pool `driver`."""
+
+    driver: Driver
+    plain: Path
+    is_incremental = True
+
+    async def transfer(self, stage: Stage, snapshot: str) -> None:
+        async with aclosing(archive.stream_member(self.plain, f"{archive.volume_member(snapshot)}.img")) as chunks:
+            await self.driver.write_disk(stage.volume, chunks)

@@ -20,7 +20,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, NotImplementedHere, not_found
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db, volumes_db
+from lxdnode.node.storage import snapshots_db, transfer, volumes_db
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import (
     POOLS,
@@ -146,7 +146,8 @@ class VolumeCopies:
             for id in sorted(filter(None, (source.id, old))):  # Lock in a fixed order, or two refreshes could deadlock.
                 with interruptible():
                     await stack.enter_async_context(self._snapshots.locked(id, "copy"))
-            target, content = self._configured(target, source), self._content(source, target)
+            content = self._content(source, target, old)
+            target = self._configured(target, source)
             await (self.refresh(old, target, content) if old else self.create(target, content))
 
     async def move(self, id: str, pool: str, project: str, name: str, requestor: str) -> None:
@@ -190,7 +191,7 @@ class VolumeCopies:
         )
         return replace(target, volume=volume)
 
-    def _content(self, source: CopySource, target: CopyTarget) -> VolumeContent:
+    def _content(self, source: CopySource, target: CopyTarget, old: str | None = None) -> VolumeContent:
         view = self._node.store.view()
         origin, source_volume = self._pools.driver(volumes_db.locate(view, source.id)[0]), source.snapshots(view)
         is_block = volumes_db.locate(view, source.id)[1].is_block
@@ -200,8 +201,11 @@ class VolumeCopies:
             limit = self._pools.disk_limit(target.pool, target.volume.project)
             await limit.check_source(origin, source.volume(view), size, target.volume.name)
             older = [to_driver_snapshot(id) for id, snapshot in source_volume.items() if snapshot.name in snapshots]
+            base = to_driver_volume(volumes_db.locate(view, old)[1]) if old else None
             with interruptible():
-                await driver.copy_volumes([*older, source.volume(view)], [*snapshots.values(), volume], origin=origin)
+                await transfer.copy(
+                    driver, origin, [*older, source.volume(view)], [*snapshots.values(), volume], base=base
+                )
 
         return VolumeContent(list(source_volume.values()), fill)
 

@@ -1,13 +1,12 @@
 """Migrate custom volumes and their snapshots to and from other servers or cluster members.
 
-Metadata from the sender is validated before use. Each snapshot is received on top of the previous one, so only the
-differences are transferred, and snapshots share data if the pool supports it.
+Metadata from the sender is validated before use.
 """
 
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import msgspec
@@ -16,10 +15,10 @@ import structlog
 from lxdnode.drivers.config import InvalidKey, parse_size
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block_volume_files, fsutil, keys
+from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration.messages import BLOCK, RSYNC, Header, Snapshot
 from lxdnode.node.migration.session import (
@@ -35,8 +34,8 @@ from lxdnode.node.migration.session import (
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db
-from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, to_driver_snapshot, to_driver_volume
+from lxdnode.node.storage.transfer import Receiver, size_of, updates_in_place
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeContent, VolumeCopies
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 
@@ -129,43 +128,36 @@ async def _fill(
         old: The volume being refreshed, whose files do not need to be transferred again.
         sizes: Sizes, by name, of the snapshots that may exceed the volume's current size.
     """
-    size = volume.config.get("size", "")
-
-    async def take(label: str, most: str) -> None:
-        if is_limited and size and sizes:
-            await _set_transfer_quota(driver, volume, parse_size(most))
-        async with driver.mounted(volume) as path:
-            await fsutil.prepare_for_rsync(path)
-            with interruptible():
-                if requested.is_block:
-                    await sink.receive_stream(
-                        label,
-                        partial(block_volume_files.write, path, max_size=block_volume_files.size_of(requested.config)),
-                    )
-                else:
-                    await sink.receive_files(path, label)
-            await fsutil.sync(path)
-
+    parts = {**snapshots, "": volume}
+    quotas = {next(iter(parts)): size_of(volume)}
+    if sizes and size_of(volume):
+        quotas = {name: parse_size(sizes[name]) for name in snapshots} | {"": size_of(volume)}
     # Respond first: the source would not wait for a long local copy.
-    await sink.send_header(driver.config, is_block=requested.is_block, only=snapshots if old else None)
-    async with Rollback() as undo:
-        await (driver.copy_volume(old, volume) if old else driver.create_volume(volume))
-        undo.add(f"delete {volume}", driver.delete_volume, volume)
-        if is_limited:
-            await driver.set_quota(volume, TRANSFER_QUOTA_FACTOR * parse_size(size))
-        for own, snapshot in snapshots.items():
-            await take(f"{requested.name}/{own}", sizes.get(own, size))
-            await driver.copy_volume(volume, snapshot)
-        await take(requested.name, size)
+    await sink.send_header(
+        driver.config, is_block=requested.is_block, only=snapshots if old else None, in_place=updates_in_place(driver)
+    )
+    source = _MigrationSource(sink, requested, driver, bool(old) or requested.is_block or sink.compares_contents)
+    with interruptible():
+        await Receiver(driver, source, sizes=quotas if is_limited else {}).receive(parts, old)
 
 
-async def _set_transfer_quota(driver: Driver, volume: HostVolume, size: int) -> None:
-    """Set a quota that admits `size` bytes, or any amount if 0, on top of the previous snapshot's files.
+@dataclass(frozen=True)
+class _MigrationSource:
+    """The passes of an incoming migration of the volume `requested` into the pool `driver`."""
 
-    The previous snapshot may be much larger than `size`.
-    """
-    used = await driver.usage(volume) or 0
-    await driver.set_quota(volume, size and max(TRANSFER_QUOTA_FACTOR * size, used + size))
+    sink: Sink
+    requested: Volume
+    driver: Driver
+    is_incremental: bool
+
+    async def transfer(self, stage: Stage, snapshot: str) -> None:
+        label = f"{self.requested.name}/{snapshot}".rstrip("/")
+        if self.requested.is_block:
+            # In a refresh, the disk may have grown beyond the size of the existing volume.
+            volume = replace(stage.volume, config=self.requested.config)
+            await self.sink.receive_stream(label, partial(self.driver.write_disk, volume))
+        else:
+            await stage.update(partial(self.sink.receive_files, name=label))
 
 
 def drop_unsupported_keys(target: CopyTarget, driver: str) -> CopyTarget:

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.compat.matrix import Matrix, Scenario
-from tests.harness.daemons import Daemon
+from tests.harness import snapshot_history
+from tests.harness.daemons import PASSWORD, Daemon
 from tests.harness.lxd import InteropPair
 from tests.harness.refresh import check_refresh
 from tests.harness.workloads.criu_counter import Counter, requires_criu
@@ -41,6 +42,36 @@ def test_copy_is_identical_on_target(matrix: Matrix, way: Scenario) -> None:
 def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -> None:
     result = matrix.run_scenario(Scenario("container", "stopped", "lxd", "pull", killed))
     assert result == "nothing left, the source as it was; again: equal"
+
+
+@pytest.mark.parametrize("kind", ["instance", "volume"])
+@pytest.mark.parametrize("driver", ["dir", "btrfs"])
+def test_snapshots_from_lxd_are_exact_and_sent_once(neighbours: InteropPair, kind: str, driver: str) -> None:
+    """LXD compares only sizes and times, by which the snapshots' file `version` is unchanged."""
+    lxd = neighbours.lxd
+    ours = neighbours.lxd_node
+    name = f"history-{kind}-{driver}"
+    for remote, address in neighbours.addresses.items():
+        ours.lxc(
+            "remote",
+            "add",
+            f"tcp-{remote}",
+            f"https://{address}",
+            "--accept-certificate",
+            f"--password={PASSWORD}",
+            check=False,
+        )
+    snapshot_history.create(lxd, kind, "default", name)
+    ours.lxc("storage", "create", name, driver)
+    before = snapshot_history.received(ours)
+    if kind == "instance":
+        ours.lxc("move", f"tcp-lxd:{name}", "tcp-lxd-node:copy", "-s", name)
+    else:
+        ours.lxc("storage", "volume", "move", f"tcp-lxd:default/{name}", f"tcp-lxd-node:{name}/copy")
+    assert snapshot_history.SIZE <= snapshot_history.received(ours) - before <= snapshot_history.LIMIT
+    snapshot_history.check_copy(ours, kind, name, "copy", shares_data=driver == "btrfs")
+    ours.delete("/1.0/instances/copy" if kind == "instance" else f"/1.0/storage-pools/{name}/volumes/custom/copy")
+    ours.lxc("storage", "delete", name)
 
 
 def test_container_that_ran_on_lxd_starts_on_lxd_node(peers: dict[str, Daemon]) -> None:

@@ -1,6 +1,6 @@
-"""Transfer a container's files with rsync during a live move between members.
+"""Transfer a container's files with rsync during a move between members.
 
-The first passes run while the container is running. The final pass sends the differences while it is frozen.
+In a live move, the first passes run while the container is running, and the final one while it is frozen.
 Incremental tar was rejected: it relies on timestamps and directory inode numbers, so it missed files renamed during the
 read and data written through mmap.
 """
@@ -21,25 +21,28 @@ logger = structlog.get_logger(__name__)
 _FEATURES = frozenset({"xattrs", "delete", "links", "acls"})
 
 
-async def send(volume: Path, socket: Socket, *, is_last: bool) -> None:
+async def send(volume: Path, socket: Socket, *, is_last: bool, in_place: bool = False) -> None:
     """Send one rsync pass of a volume to the target member.
 
     Args:
-        is_last: This is the final pass. The container is frozen and every file is compared by checksum.
+        is_last: No further pass corrects this one, so every file is compared by checksum.
+        in_place: The target overwrites changed files in place.
 
     Raises:
         DriverError: rsync failed. The target sees only a broken connection.
         NodeError: The connection failed.
     """
     try:
-        await rsync.send(volume, FilesystemChannel(socket), features=features(is_last))
+        await rsync.send(volume, FilesystemChannel(socket), features=features(is_last, in_place))
     except DriverError as error:
         logger.warning("failed to send files for a live move", volume=str(volume), error=str(error))
         raise
 
 
-async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: bool) -> None:
-    """Receive one rsync pass of a container's volume from another member.
+async def receive(
+    peers: Peers, member: int, id: str, volume: Path, *, is_last: bool, snapshot: str = "", in_place: bool = False
+) -> None:
+    """Receive one rsync pass of a container's volume, or of its named snapshot, from another member.
 
     After a pass that is not the last, the volume is prepared for the next one.
 
@@ -47,13 +50,14 @@ async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: 
         DriverError: rsync failed.
         NodeError: The connection failed.
     """
-    path = f"/internal/containers/{quote(id, safe='')}/files?last={int(is_last)}"
+    query = f"last={int(is_last)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}"
+    path = f"/internal/containers/{quote(id, safe='')}/files?{query}"
     async with peers.connected(member) as stream, open_member_websocket(stream, path) as socket:
-        await rsync.receive(volume, FilesystemChannel(socket), features=features(is_last), list_first=True)
+        await rsync.receive(volume, FilesystemChannel(socket), features=features(is_last, in_place), list_first=True)
     if not is_last:
         await fsutil.prepare_for_rsync(volume)  # Do it now, while the container is still running.
 
 
-def features(is_last: bool) -> frozenset[str]:
+def features(is_last: bool, in_place: bool = False) -> frozenset[str]:
     """Return the rsync features that both members use for a pass."""
-    return _FEATURES | {"checksum"} if is_last else _FEATURES
+    return _FEATURES.union(["checksum"] if is_last else [], ["in_place"] if in_place else [])

@@ -9,8 +9,8 @@ pool. This makes an interrupted move safe.
 
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
-from dataclasses import replace
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal, TypeVar
@@ -24,6 +24,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.refresh import Stage
+from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import name_reservations
@@ -39,12 +41,14 @@ from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Expanded, Instan
 from lxdnode.node.instances.root_volume import root_size
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
+from lxdnode.node.members.peers import Peers
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
-from lxdnode.node.storage.import_checks import trust_checkpoint
+from lxdnode.node.storage.import_checks import validate_trusted
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
+from lxdnode.node.storage.transfer import updates_in_place
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
@@ -67,6 +71,7 @@ class HandoverRequest(msgspec.Struct):
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
         streams: The first pre-copy pass may use btrfs send streams, because another pre-copy pass follows.
+        incremental: The source can send snapshots with rsync. Members of schema version 4 cannot.
     """
 
     member: int
@@ -76,6 +81,7 @@ class HandoverRequest(msgspec.Struct):
     ahead: bool = False
     requestor: dict[str, str] = {}
     streams: bool = False
+    incremental: bool = False
 
 
 class Moves:
@@ -124,7 +130,7 @@ class Moves:
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
             client = lifecycle_events.requestor_of(requestor)
-            handover = HandoverRequest(self._node.member, name, operation, requestor=client)
+            handover = HandoverRequest(self._node.member, name, operation, requestor=client, incremental=True)
             self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=live is not None))
             if live is not None:
                 handover = msgspec.structs.replace(handover, live=live_migration, streams=stop is not None)
@@ -264,12 +270,12 @@ class Moves:
         """Return a tar stream of a moving container's root volume, or of a snapshot if `snapshot` is not empty."""
         return self._report_failure(id, self._stream(self._get_outgoing(id), snapshot))
 
-    async def send_files(self, id: str, socket: Socket, is_last: bool) -> None:
-        """Send one rsync pass of a container's root volume during a move that began while it was running."""
+    async def send_files(self, id: str, socket: Socket, snapshot: str, *, is_last: bool, in_place: bool) -> None:
+        """Send one rsync pass of a moving container's root volume, or of a snapshot. See `live_sync.send`."""
         container = self._get_outgoing(id)
         with self._containers.transfers.sending(id):
-            async with self._storage.mounted(container.pool, container.qualified_name) as volume:
-                await live_sync.send(volume, socket, is_last=is_last)
+            async with self._mounted(container, snapshot) as volume:
+                await live_sync.send(volume, socket, is_last=is_last, in_place=in_place)
 
     def stream_optimized(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
         """Return the btrfs or ZFS send streams of a moving container and its snapshots.
@@ -295,9 +301,11 @@ class Moves:
             raise NodeError(f"Container '{container.name}' is not being moved from this member")
         return container
 
+    def _mounted(self, container: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:
+        return self._storage.mounted(container.pool, f"{container.qualified_name}/{snapshot}".rstrip("/"))
+
     async def _stream(self, container: Instance, snapshot: str) -> AsyncGenerator[bytes, None]:
-        name = f"{container.qualified_name}/{snapshot}" if snapshot else container.qualified_name
-        async with self._storage.mounted(container.pool, name) as volume, aclosing(tar_transfer.send(volume)) as blocks:
+        async with self._mounted(container, snapshot) as volume, aclosing(tar_transfer.send(volume)) as blocks:
             async for block in blocks:
                 yield block
 
@@ -410,7 +418,7 @@ class Moves:
         if intent is not None and intent.operation == request.operation:
             self._check_not_restarted(id, request)
             async with self._storage.mounted(container.pool, self._new_volume_name(id, request)) as volume:
-                await self._synchronize(volume, id, request)
+                await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
             return
         if intent is not None:  # Left by an earlier move that failed.
             await self._remove(id, intent)
@@ -487,43 +495,31 @@ class Moves:
         for snapshot in snapshots:
             await self._storage.snapshots.check_no_orphan(pool, name, snapshot)
 
-    async def _fill(self, path: Path, id: str, member: int, snapshot: str = "") -> None:
-        url = f"/internal/containers/{id}/volume?snapshot={quote(snapshot, safe='')}"
-        async with self._node.peers.exchange(member, "GET", url) as exchange:
-            if exchange.status != 200:
-                raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
-            await tar_transfer.receive(exchange.chunks(), path)
-
-    async def _synchronize(self, volume: Path, id: str, request: HandoverRequest) -> None:
-        await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
-
     async def _fetch(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
-        fill = partial(self._fill, id=id, member=request.member)
-        storage, size = self._storage, root_size(expand(self._node.store.view(), id))
+        storage = self._storage
+        name = self._new_volume_name(id, request)
+        size = root_size(expand(self._node.store.view(), id))
         has_streams = storage.streams.supports_move(pool)
         if request.ahead:  # Streams keep the data that snapshots share, but rsync passes must be able to follow.
             has_streams = request.streams and storage.driver(pool).capabilities.subvolumes
-        if has_streams and await self._fetch_streams(id, request, pool, snapshots, size):
-            if request.ahead:
-                async with storage.mounted(pool, self._new_volume_name(id, request)) as volume:
-                    await fsutil.prepare_for_rsync(volume)
+        if not has_streams:
+            source = _MemberSource(self._node.peers, id, request, snapshots, updates_in_place(storage.driver(pool)))
+            await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
             return
-        fill_volume = partial(self._synchronize, id=id, request=request) if request.ahead else fill
-        await storage.fill_container(pool, self._new_volume_name(id, request), fill_volume, size, trust_checkpoint)
-        for snapshot in snapshots:
-            fill_snapshot = partial(fill, snapshot=snapshot)
-            await storage.snapshots.fill(
-                pool, self._new_volume_name(id, request), snapshot, fill_snapshot, size, trust_checkpoint
-            )
+        await self._fetch_streams(id, request, pool, snapshots, size)
+        if request.ahead:
+            async with storage.mounted(pool, name) as volume:
+                await fsutil.prepare_for_rsync(volume)
 
     async def _fetch_streams(
         self, id: str, request: HandoverRequest, pool: str, snapshots: list[str], size: str
-    ) -> bool:
-        """Fetch a container as optimized send streams. Return False if the source's version does not support them."""
+    ) -> None:
+        """Fetch a container as optimized send streams."""
         spec = TransferSpec(id, pool, self._new_volume_name(id, request), snapshots)
         if last := self._storage.streams.move_cache.last_move(pool, id):
             try:
-                return await self._fetch_since(last, request.member, spec, size)
+                await self._fetch_since(last, request.member, spec, size)
+                return
             # The failure discarded the cached parent, which may have filled the pool or been damaged.
             except DriverError as error:
                 logger.warning(
@@ -531,18 +527,13 @@ class Moves:
                     container=request.name,
                     error=str(error),
                 )
-        return await self._fetch_since("", request.member, spec, size)
+        await self._fetch_since("", request.member, spec, size)
 
-    async def _fetch_since(self, last: str, member: int, spec: TransferSpec, size: str) -> bool:
+    async def _fetch_since(self, last: str, member: int, spec: TransferSpec, size: str) -> None:
         spec = replace(spec, move=uuid.uuid4().hex, last=last)
         url = f"/internal/containers/{spec.id}/volumes?move={spec.move}&last={last}&nested=1"
-        async with self._node.peers.exchange(member, "GET", url) as exchange:
-            if exchange.status == 404:
-                return False
-            if exchange.status != 200:
-                raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
-            await self._storage.receive_from_member(spec, exchange.chunks(), size)
-        return True
+        async with _download(self._node.peers, member, url) as chunks:
+            await self._storage.receive_from_member(spec, chunks, size)
 
     # Finalization and rollback, by the outcome in the database
 
@@ -689,3 +680,40 @@ class Moves:
     def is_shared(self, id: str) -> bool:
         """Return whether a container is on a shared storage pool, in which case a move copies no data."""
         return self._storage.shared.is_shared(self._get(id).pool)
+
+
+@dataclass(frozen=True)
+class _MemberSource:
+    """The files of the container `id` on the source member of its move."""
+
+    peers: Peers
+    id: str
+    request: HandoverRequest
+    snapshots: list[str]
+    in_place: bool
+
+    @property
+    def is_incremental(self) -> bool:
+        return self.request.incremental
+
+    async def transfer(self, stage: Stage, snapshot: str) -> None:
+        await stage.update(partial(self._fetch, snapshot))
+
+    async def _fetch(self, snapshot: str, destination: Destination) -> None:
+        is_running = self.request.ahead and not snapshot
+        is_update = self.is_incremental and snapshot != next(iter(self.snapshots), "")
+        if is_running or is_update:
+            receive = partial(live_sync.receive, self.peers, self.request.member, self.id, destination.volume)
+            await receive(is_last=not is_running, snapshot=snapshot, in_place=is_update and self.in_place)
+            return
+        url = f"/internal/containers/{self.id}/volume?snapshot={quote(snapshot, safe='')}"
+        async with _download(self.peers, self.request.member, url) as chunks:  # tar fills an empty volume faster.
+            await tar_transfer.receive(chunks, destination.volume)
+
+
+@asynccontextmanager
+async def _download(peers: Peers, member: int, url: str) -> AsyncIterator[AsyncIterator[bytes]]:
+    async with peers.exchange(member, "GET", url) as exchange:
+        if exchange.status != 200:
+            raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
+        yield exchange.chunks()

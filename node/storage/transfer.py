@@ -1,0 +1,261 @@
+"""Receive the files of a volume and its snapshots, from a local pool, a member, another server or a tarball.
+
+There is one pass per snapshot, oldest first, and a last one for the volume. Each pass updates the same volume, which is
+then validated and cloned. Unchanged files are therefore sent once, and stored once if the pool can clone. Native send
+streams have the same effect between pools of one driver (`optimized_transfer.py`).
+"""
+
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+import trio
+
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage.base import Driver, Freezer, Kind, StreamingDriver, Volume
+from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
+from lxdnode.drivers.storage.refresh import Stage, Transfer
+from lxdnode.drivers.storage.rsync import Destination
+from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
+from lxdnode.node.trio_util import run_until
+
+Validate = Callable[[Path, str], Awaitable[None]]
+"""Checks and syncs the files of a pass, given their path and the snapshot's name or "". It raises to reject them."""
+_SCRATCH = ".scratch-"
+_OWN_SCRATCH = f"{_SCRATCH}{uuid.uuid4().hex[:8]}-"
+"""Prefix of the temporary volumes of this daemon process."""
+
+
+class Source(Protocol):
+    """Where the files of a volume and its snapshots come from."""
+
+    @property
+    def is_incremental(self) -> bool:
+        """Whether a pass can update earlier files. Otherwise, each pass gets an empty stage."""
+
+    async def transfer(self, stage: Stage, snapshot: str) -> None:
+        """Update the stage to the files of a snapshot, or of the volume if `snapshot` is ""."""
+
+
+async def _sync(path: Path, snapshot: str) -> None:
+    await fsutil.sync(path)
+
+
+@dataclass(frozen=True)
+class Receiver:
+    """Creates volumes in the pool `driver` from a source. Methods raise DriverError, or what the source raises.
+
+    Attributes:
+        sizes: For the passes that get a new quota, by snapshot name or "", the bytes that they may bring, or 0 for any
+            amount. The caller sets the volume's final quota.
+    """
+
+    driver: Driver
+    source: Source
+    validate: Validate = _sync
+    sizes: Mapping[str, int] = field(default_factory=dict)
+
+    async def receive(self, parts: Mapping[str, Volume], base: Volume | None = None) -> None:
+        """Create a volume and its snapshots, either all of them or none.
+
+        Args:
+            parts: The snapshots by name, oldest first, and then the volume under "".
+            base: A volume in this pool with an earlier version of the files. It needs an incremental source.
+        """
+        driver = self.driver
+        volume = parts[""]
+        previous = base
+        exists = base is not None
+        async with Rollback() as undo:
+            if base:
+                await driver.copy_volume(base, volume)
+                undo.add(f"delete {volume}", driver.delete_volume, volume)
+            for name, part in parts.items():
+                target = part if base is None and self._is_stored_apart(part, volume) else volume
+                if target == volume and exists:
+                    await self._update(volume, name)
+                else:
+                    await driver.create_volume(target)
+                    undo.add(f"delete {target}", driver.delete_volume, target)
+                    await self.run_pass(_EmptyStage(driver, target, previous), name)
+                    exists |= target == volume
+                if target != part:
+                    await driver.copy_volume(volume, part)
+                    undo.add(f"delete {part}", driver.delete_volume, part)
+                previous = target
+
+    async def run_pass(self, stage: Stage, snapshot: str) -> None:
+        """Update a stage to the files of a snapshot, or of the volume if `snapshot` is "", and validate them."""
+        await self._set_quota(stage.volume, snapshot)
+        await self.source.transfer(stage, snapshot)
+        async with self.driver.mounted(stage.volume) as path:
+            await self.validate(path, snapshot)
+
+    def _is_stored_apart(self, snapshot: Volume, volume: Volume) -> bool:
+        """Return whether a snapshot is filled directly: it may not fit into the volume's device, or would not gain."""
+        if (volume.is_block or self.driver.name not in QUOTA_DRIVERS) and size_of(snapshot) > size_of(volume):
+            return True
+        return not (self.source.is_incremental or self.driver.capabilities.optimized_images)
+
+    async def _update(self, volume: Volume, snapshot: str) -> None:
+        """Run a pass over earlier files. A source that would rewrite them all fills a temporary volume instead."""
+        driver = self.driver
+        stage = Stage(driver, volume, volume)
+        if self.source.is_incremental:
+            await self.run_pass(stage, snapshot)
+            return
+        async with _scratch_volume(driver, volume) as scratch:
+            await self._set_quota(scratch, snapshot)
+            await self.source.transfer(_EmptyStage(driver, scratch, volume), snapshot)
+            changes = LocalSource(driver, {snapshot: scratch}, in_place=updates_in_place(driver))
+            await replace(self, source=changes).run_pass(stage, snapshot)
+
+    async def _set_quota(self, volume: Volume, snapshot: str) -> None:
+        if (size := self.sizes.get(snapshot)) is not None:
+            used = await self.driver.usage(volume) or 0  # The previous snapshot may be much larger than `size`.
+            await self.driver.set_quota(volume, size and max(TRANSFER_QUOTA_FACTOR * size, used + size))
+
+
+class _EmptyStage(Stage):
+    """A new volume as a stage. `basis` is another volume, whose data rsync does not have to send again."""
+
+    def __init__(self, driver: Driver, volume: Volume, basis: Volume | None) -> None:
+        super().__init__(driver, volume, volume)
+        self._basis = basis
+
+    async def update(self, transfer: Transfer, *, is_repeated: bool = False) -> None:
+        mounted = self._driver.mounted
+        async with mounted(self.volume) as path, mounted(self._basis) if self._basis else nullcontext() as basis:
+            await transfer(Destination(path, basis=basis))
+
+
+@dataclass(frozen=True)
+class LocalSource:
+    """Volumes in the pool `driver` on this member, as a source.
+
+    Attributes:
+        parts: The snapshots by name, and the volume under "".
+        freezer: Freezes the container that runs on the volume, for a second pass over its files.
+        in_place: See `updates_in_place`.
+    """
+
+    driver: Driver
+    parts: Mapping[str, Volume]
+    freezer: Freezer | None = None
+    in_place: bool = False
+    is_incremental = True
+
+    async def transfer(self, stage: Stage, snapshot: str) -> None:
+        freezer = None if snapshot else self.freezer
+        limit = self.driver.config.get("rsync.bwlimit", "")
+        async with self.driver.mounted(self.parts[snapshot]) as path:
+            copy_changes = partial(fsutil.copy_changes, path, limit=limit, in_place=self.in_place)
+            if isinstance(stage, _EmptyStage):
+                await stage.update(lambda to: fsutil.copy_into_empty(path, to.volume, limit=limit, freezer=freezer))
+            elif freezer:
+                await self._copy_running(stage, path, copy_changes, freezer)
+            else:
+                await stage.update(copy_changes)
+
+    async def _copy_running(
+        self, stage: Stage, path: Path, copy: Callable[..., Awaitable[None]], freezer: Freezer
+    ) -> None:
+        # The second pass finishes the copy or reports the error. The container can hang the first with a FIFO.
+        with suppress(DriverError):
+            await run_until(partial(stage.update, copy), freezer.wait_stopped)
+        await stage.update(partial(while_frozen, freezer, copy))
+
+
+@dataclass(frozen=True)
+class TarballSource:
+    """A portable backup as a source. `unpack` extracts the named snapshot, or the volume, into an empty directory."""
+
+    unpack: Callable[[str, Path], Awaitable[None]]
+    is_incremental = False
+
+    async def transfer(self, stage: Stage, snapshot: str) -> None:
+        await stage.update(lambda destination: self.unpack(snapshot, destination.volume))
+
+
+async def while_frozen(freezer: Freezer, transfer: Transfer, destination: Destination) -> None:
+    """Run a transfer while its source container is frozen."""
+    async with freezer():
+        await transfer(destination)
+
+
+async def copy(
+    driver: Driver,
+    origin: Driver,
+    sources: Sequence[Volume],
+    targets: Sequence[Volume],
+    *,
+    freezer: Freezer | None = None,
+    base: Volume | None = None,
+) -> None:
+    """Copy snapshots, oldest first, and then their volume from the pool `origin` to the pool `driver`.
+
+    Args:
+        freezer: Freezes the container that runs on the volume.
+        base: A volume in `driver` with an earlier version of the files.
+
+    Raises:
+        DriverError: The copy failed. No target remains.
+    """
+    has_streams = isinstance(driver, StreamingDriver) and origin.name == driver.name
+    has_common_data = base is not None or (len(sources) > 1 and not has_streams)
+    if origin.mount_point == driver.mount_point or not (has_common_data and driver.capabilities.optimized_images):
+        await driver.copy_volumes(sources, targets, origin=origin, freezer=freezer)
+        return
+    originals = {snapshot.name: snapshot for snapshot in sources[:-1]} | {"": sources[-1]}
+    parts = {
+        name: await driver.sized_for_copy(target, original, origin)
+        for (name, original), target in zip(originals.items(), targets, strict=True)
+    }
+    if driver.name not in QUOTA_DRIVERS and max(map(size_of, parts.values())) > size_of(base or parts[""]):
+        base = None  # A clone of its device may be too small.
+    # A clone can inherit the quota of `base`, which leaves no room for two versions of a file.
+    sizes = {next(iter(parts)): 0} if base and driver.name in QUOTA_DRIVERS else {}
+    source = LocalSource(origin, originals, freezer, updates_in_place(driver))
+    await Receiver(driver, source, sizes=sizes).receive(parts, base)
+
+
+def updates_in_place(driver: Driver) -> bool:
+    """Return whether passes into a pool must overwrite a changed file, instead of writing a new one next to it.
+
+    A block device may have no room for both, and ZFS would count both towards the quota. Not on btrfs, which counts a
+    partly overwritten extent in full.
+    """
+    return driver.name not in QUOTA_DRIVERS or driver.capabilities.restore_deletes_newer
+
+
+def size_of(volume: Volume) -> int:
+    """Return the `size` in a volume's configuration in bytes, or 0."""
+    return parse_size(volume.config.get("size", ""))
+
+
+@asynccontextmanager
+async def _scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
+    """Yield an empty temporary volume. As an image volume, it is never listed as an orphan."""
+    scratch = Volume(Kind.IMAGE, f"{_OWN_SCRATCH}{uuid.uuid4().hex}", like.config)
+    await driver.create_volume(scratch)
+    try:
+        async with driver.mounted(scratch) as path:
+            await trio.Path(path).chmod(0o711)  # The mode is passed on, and a container's tarball does not set it.
+        yield scratch
+    finally:
+        with trio.CancelScope(shield=True):
+            await driver.delete_volume(scratch)
+
+
+async def delete_stale(driver: Driver) -> None:
+    """Delete the temporary volumes that a previous daemon process has left in a pool."""
+    for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{_SCRATCH}*"):
+        if not path.name.startswith(_OWN_SCRATCH):
+            await driver.delete_volume(Volume(Kind.IMAGE, path.name))
