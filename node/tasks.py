@@ -100,7 +100,7 @@ class TaskRunner:
         status.failures += 1
 
     async def _repeat(self, raft: RaftNode, task: Task) -> None:
-        if task.after:
+        if task.after is not None:
             await task.after.wait()
         async with trio.open_nursery() as nursery:
             if task.tables:
