@@ -11,7 +11,7 @@ extra_css: [manual.css]
 markdown_extensions:
   - pymdownx.superfences  # Code blocks in lists, indented by four spaces.
   - pymdownx.highlight: {use_pygments: false}
-hooks: [scripts/mkdocs_hooks.py]
+hooks: [scripts/lib/mkdocs_hooks.py]
 validation:
   omitted_files: warn
   unrecognized_links: warn

@@ -1,1 +1,1 @@
-"""Python modules behind the scripts in this directory."""
+"""The commands that a contributor types. `checks/` has the longer checks, and `lib/` their helpers."""

@@ -26,7 +26,7 @@ Tests use IDs from this range. On a new machine, the real range depends on the o
 """
 _CLONE_NEWNS = 0x20000
 
-# scripts/environment installs CRIU next to Python. Find it even if pytest is run by its full path.
+# scripts/lib/environment installs CRIU next to Python. Find it even if pytest is run by its full path.
 # The PATH of an ordinary user lacks the directory of apparmor_parser.
 os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 

@@ -1,4 +1,4 @@
-"""Load generators for `scripts/load`. Each kind runs as its own process and prints its results as JSON.
+"""Load generators for `scripts/checks/load`. Each kind runs as its own process and prints its results as JSON.
 
 They use threads and plain sockets, so that a client costs about a fifth of the server that it measures.
 """

@@ -8,7 +8,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness import failover
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.servers import host_of

@@ -1,4 +1,4 @@
-"""`scripts/load`: run three real members under concurrent writes, connections, listings and an upload (load test).
+"""`scripts/checks/load`: run three real members under concurrent writes, connections, listings and an upload (load test).
 
 However busy it is, the cluster must keep its leader and lose no acknowledged write.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from lxdnode.node.tls import keypair
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.footprint import Footprint
 from tests.harness.daemons import Cluster, within
 
@@ -45,7 +45,7 @@ def main() -> int:
 
 
 def _parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/load", description=__doc__.split(":")[1].split("(")[0].strip())
+    parser = argparse.ArgumentParser(prog="scripts/checks/load", description=__doc__.split(":")[1].split("(")[0].strip())
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--creators", type=int, default=64)
     parser.add_argument("--connections", type=float, default=50, help="new TLS connections per second")

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from statistics import median
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
 
 POOLS = {"streams": "btrfs", "rsync": "dir"}

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from lxdnode.drivers.linux.cgroup import detect
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.measure import Results, log
 from tests.bench.api.server import ROOT_DISK, image_fingerprint
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness import failover
 from tests.harness.daemons import Cluster, Daemon
 from tests.harness.largest_requests import ROUTES, Tenant

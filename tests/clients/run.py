@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Cluster, Daemon
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -131,7 +131,7 @@ def _incus(member: Daemon, directory: Path) -> bool:
     for suite in INCUS_SUITES:
         root, home = KEPT / f"incus-{suite}", directory / f"incus-{suite}"
         if not (root / "usr/bin/incus").exists():
-            unpack = 'source "$0/scripts/environment"; unpack_debian_package "$1" incus-client "$2"'
+            unpack = 'source "$0/scripts/lib/environment"; unpack_debian_package "$1" incus-client "$2"'
             subprocess.run(["bash", "-c", unpack, ROOT, suite, root], check=True)
         home.mkdir()
         (home / "image.tar").write_bytes(unified(assemble(find_busybox())))

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.compat.transferables import KINDS, Transferable
 from tests.harness.daemons import PASSWORD, ApiError, Daemon, within
 from tests.harness.fs_compare import Tree, differences

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.daemons import PASSWORD, ApiError
 from tests.harness.lxd import InteropPair
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.busybox import Entry, assemble, find_busybox, unified
+from scripts.lib.busybox import Entry, assemble, find_busybox, unified
 from tests.harness import templates
 from tests.harness.lxd import InteropPair
 

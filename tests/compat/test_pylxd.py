@@ -14,7 +14,7 @@ from pylxd import Client
 from pylxd.exceptions import LXDAPIException, NotFound
 
 from lxdnode.node.tls.keypair import generate, save
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import PASSWORD, Daemon
 from tests.harness.inprocess_api import free_port
 

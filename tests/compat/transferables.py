@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from lxdnode.drivers.linux.idmap import decode
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.daemons import Daemon
 from tests.harness.fs_compare import Tree, container_view, create_sample_tree, describe
 from tests.harness.lxd import Lxd

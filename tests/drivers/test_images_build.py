@@ -13,7 +13,7 @@ from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.unpack import detect, unpack
-from scripts import busybox
+from scripts.lib import busybox
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.unpack import check_split
-from scripts.busybox import Entry, archive
+from scripts.lib.busybox import Entry, archive
 
 Compress = Callable[[bytes], bytes]
 _METADATA = [Entry("metadata.yaml", 0o644, b"x"), Entry("notes", 0o644, b"x")]

@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.base import Driver, ImageContent, Kind, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.registry import find
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness import ceph, storage_report
 from tests.harness.block import loop_device, mounted_btrfs
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs

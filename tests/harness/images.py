@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
 
 IMAGES = "/1.0/images"

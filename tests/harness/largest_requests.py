@@ -18,7 +18,7 @@ from lxdnode.api.request import CONTAINERS, JSON_LIMIT, MAX_FIELDS, MAX_JSON_VAL
 from lxdnode.api.route import ANY, Route
 from lxdnode.drivers.images import metadata
 from lxdnode.node.profiles import bounds
-from scripts.busybox import Entry, archive
+from scripts.lib.busybox import Entry, archive
 from tests.harness.api_paths import VOLUMES
 from tests.harness.daemons import Daemon
 from tests.harness.restricted import Client

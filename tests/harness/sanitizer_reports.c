@@ -1,4 +1,4 @@
-/* Configures the sanitizers for scripts/sanitize, and collects their reports in the file REPORTS, of REPORTS_SIZE bytes.
+/* Configures the sanitizers for scripts/checks/sanitize, and collects their reports in the file REPORTS, of REPORTS_SIZE bytes.
  *
  * The sanitized processes get no environment, may have no standard error, close their descriptors, change their root
  * directory and drop their privileges. A shared mapping survives all of that.

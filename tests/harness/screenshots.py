@@ -1,4 +1,4 @@
-"""Take the screenshots of `scripts/screenshots`."""
+"""Take the screenshots of `scripts/checks/screenshots`."""
 
 import os
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from playwright.sync_api import expect
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness import failover
 from tests.harness.browser import LAPTOP, PHONE, THEMES, Ui, chromium, page_paths
 from tests.harness.daemons import Cluster, Daemon

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
 from tests.harness.namespaces import Host
 from tests.harness.workloads.criu_counter import without_criu

@@ -16,7 +16,7 @@ from typing import Any
 
 from lxdnode.api.server.listener import Server
 from lxdnode.node.cli import main as run
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Cluster, Daemon, within
 
 _NOTES = "STOPS_NOTES"

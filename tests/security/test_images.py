@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.busybox import assemble, find_busybox, split
+from scripts.lib.busybox import assemble, find_busybox, split
 from tests.harness.attacks.forged_images import METADATA, launch, member, peak_rss, tarball
 from tests.harness.attacks.guest import Outside
 from tests.harness.daemons import ApiError, Daemon, within

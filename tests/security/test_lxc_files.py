@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.busybox import assemble, find_busybox, split
+from scripts.lib.busybox import assemble, find_busybox, split
 from tests.harness.attacks.forged_images import METADATA, launch, member, tarball
 from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import Daemon

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.client import REQUEST_ERRORS, ApiError, Client
 from tests.bench.api.measure import Results, summarize
 from tests.bench.api.server import (

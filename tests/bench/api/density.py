@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.client import Client
 from tests.bench.api.measure import Results
 from tests.bench.api.server import (

@@ -5,7 +5,7 @@ import asyncio
 import time
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.client import Client
 from tests.bench.api.density import BRIDGE, NIC
 from tests.bench.api.measure import Results, summarize

@@ -13,7 +13,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.client import REQUEST_ERRORS, ApiError, Client, Endpoint
 from tests.bench.api.measure import Results, summarize
 from tests.bench.api.server import (

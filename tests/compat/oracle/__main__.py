@@ -29,7 +29,7 @@ _AREAS = (
     "projects certificates storage networks errors cluster"
 )
 """The modules in `cases`, in the order in which they run. `cluster` is last, because it cannot be undone."""
-_ISOLATE = Path(__file__).parents[3] / "scripts/isolate"
+_ISOLATE = Path(__file__).parents[3] / "scripts/lib/isolate"
 _COMMANDS = {"lxd": ["lxd", "--group", "root"], "node": [str(Path(sys.executable).with_name("lxd-node")), "daemon"]}
 _VERDICTS = ("same", "accepted", "differs")
 

@@ -5,7 +5,7 @@ import hashlib
 import os
 from dataclasses import dataclass
 
-from scripts.busybox import Entry, Parts, archive, assemble, find_busybox, split, unified
+from scripts.lib.busybox import Entry, Parts, archive, assemble, find_busybox, split, unified
 
 _METADATA = """\
 architecture: {architecture}

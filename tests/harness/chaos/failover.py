@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness import failover
 from tests.harness.chaos.faults import CLOCK_OFFSETS, drop_packets
 from tests.harness.chaos.preload_faults import PreloadFaults, build

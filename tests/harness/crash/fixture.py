@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lxdnode.raft.storage.framing import CorruptionError
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.crash.points import (
     END,
     CrashPoint,

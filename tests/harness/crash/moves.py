@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.crash.fixture import FILES as COMMON
 from tests.harness.crash.fixture import POOLS, TIMES, hold_namespaces
 from tests.harness.crash.points import (

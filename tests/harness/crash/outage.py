@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from itertools import count, islice, product
 from pathlib import Path
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness import storage_leaks
 from tests.harness.ceph import Ceph
 from tests.harness.crash.outage_cases import OTHER_POOL, Case, list_volumes, mark_of, operations

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from lxdnode.drivers.linux.fsync import sync_file_system
-from scripts.busybox import find_busybox
+from scripts.lib.busybox import find_busybox
 from tests.harness.daemons import Daemon
 
 OTHER_POOL = "aside"

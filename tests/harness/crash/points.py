@@ -1,6 +1,6 @@
 """Enumerate crash points, at which a daemon is killed before a source line, and exercise each once.
 
-Used by `scripts/every-line`. A `CrashTarget` supplies the operations and the invariants.
+Used by `scripts/checks/every-line`. A `CrashTarget` supplies the operations and the invariants.
 """
 
 import shutil

@@ -13,7 +13,7 @@ from tests.harness.crash.power_loss import PowerLossFixture
 
 def main() -> int:
     """Run the command line and return 0 if the invariants held after every crash."""
-    parser = argparse.ArgumentParser(prog="scripts/every-line", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/checks/every-line", description=__doc__)
     parser.add_argument("part", nargs="?", choices=("joins", "containers", "moves"), default="joins")
     parser.add_argument(
         "--operation", action="append", choices=list(containers.SCENARIOS), help="container operation to test"

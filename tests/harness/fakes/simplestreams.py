@@ -4,7 +4,7 @@ import hashlib
 import json
 from typing import Any
 
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.fakes import https_server
 
 

@@ -26,7 +26,7 @@ def main() -> int:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/simulate", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/checks/simulate", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="number of seeds (default: 100)")
     parser.add_argument("--first", type=int, default=0, help="first seed; runs are reproducible by seed")
     parser.add_argument("--members", type=_count, help="3 to 100 (default: 3, 5 or 7, derived from the seed)")
@@ -66,7 +66,7 @@ def _run(options: argparse.Namespace) -> int:
     counts = ", ".join(f"{count:,} {what}" for what, count in sums.items())
     print(f"{options.seeds} seeds in {time.monotonic() - started:.0f} s: {counts}; {len(failed)} failed")
     if failed:
-        print(f"repeat one with: scripts/simulate --seeds 1 --first {failed[0]}")
+        print(f"repeat one with: scripts/checks/simulate --seeds 1 --first {failed[0]}")
     return 1 if failed else 0
 
 

@@ -20,7 +20,7 @@ from lxdnode.api import routes
 from lxdnode.api.auth import PROJECTS_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER
 from lxdnode.api.route import ANY, Route
 from lxdnode.drivers.linux.netlink import network_namespace
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.namespaces import run
 from tests.harness.projects import INHERITS_ALL, create, temporary_project

@@ -18,7 +18,7 @@ NAMESPACES = Path("/run/netns")
 
 
 def demo(directory: Path, *options: str) -> str:
-    argv = [sys.executable, "-m", "scripts.demo", "--dir", str(directory), *options]
+    argv = [sys.executable, "-m", "scripts.lib.demo", "--dir", str(directory), *options]
     done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stderr
     return done.stdout

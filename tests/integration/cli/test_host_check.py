@@ -1,4 +1,4 @@
-"""The check of the host's requirements (scripts/check-host)."""
+"""The check of the host's requirements (scripts/lib/check-host)."""
 
 import shutil
 import subprocess
@@ -8,7 +8,7 @@ SCRIPTS = Path(__file__).parents[3] / "scripts"
 
 
 def test_host_check_passes_on_capable_host() -> None:
-    done = subprocess.run([SCRIPTS / "check-host"], capture_output=True, text=True)
+    done = subprocess.run([SCRIPTS / "lib/check-host"], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 

@@ -1,6 +1,6 @@
 """The daemon under systemd's protocols: socket activation, readiness notification and the journal.
 
-scripts/test-package tests the units with a real systemd.
+scripts/checks/test-package tests the units with a real systemd.
 """
 
 import json

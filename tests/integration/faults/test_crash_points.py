@@ -1,4 +1,4 @@
-"""A sample of the crash points that `scripts/every-line` covers exhaustively."""
+"""A sample of the crash points that `scripts/checks/every-line` covers exhaustively."""
 
 from functools import partial
 

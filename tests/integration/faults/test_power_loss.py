@@ -1,4 +1,4 @@
-"""Acknowledged operations survive a power loss. `scripts/every-line containers --power` tries them all."""
+"""Acknowledged operations survive a power loss. `scripts/checks/every-line containers --power` tries them all."""
 
 from functools import partial
 

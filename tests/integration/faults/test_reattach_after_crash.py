@@ -18,7 +18,7 @@ from lxdnode.node.instances.running.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.cgroups import cgroups_of
 from tests.harness.daemons import Daemon, scaled_timeout, within
 from tests.harness.namespaces import run

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.chaos.preload_faults import PreloadFaults, build
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.images import (

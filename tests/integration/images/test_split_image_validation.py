@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.daemons import Daemon
 from tests.harness.images import CONTAINERS, IMAGES
 from tests.harness.tls_clients import untrusted_request

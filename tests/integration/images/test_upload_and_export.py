@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import busybox
+from scripts.lib import busybox
 from tests.harness.api_paths import IMAGES
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 
 DESCRIPTION = "container: {name: x, profiles: [default]}"

@@ -1,4 +1,4 @@
-"""A guest with systemd, limits and nesting under AppArmor and cgroup v2 (scripts/test-debian-13 --vm)."""
+"""A guest with systemd, limits and nesting under AppArmor and cgroup v2 (scripts/checks/test-debian-13 --vm)."""
 
 from collections.abc import Iterator
 from pathlib import Path

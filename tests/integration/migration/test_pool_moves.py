@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 

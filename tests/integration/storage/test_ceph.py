@@ -1,6 +1,6 @@
 """Containers and custom volumes on a Ceph pool shared by all members.
 
-Requires the rbd kernel module, which scripts/uml and the much slower scripts/lab provide.
+Requires the rbd kernel module, which scripts/checks/uml and the much slower scripts/lab provide.
 """
 
 import os

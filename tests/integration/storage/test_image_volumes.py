@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow

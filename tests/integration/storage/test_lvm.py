@@ -1,4 +1,4 @@
-"""Containers and custom volumes on LVM. Requires thin pools, which scripts/uml provides."""
+"""Containers and custom volumes on LVM. Requires thin pools, which scripts/checks/uml provides."""
 
 import subprocess
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ POOL = "/1.0/storage-pools/thin"
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
-    """A server without a network, since the kernel of scripts/uml does not support managed bridges."""
+    """A server without a network, since the kernel of scripts/checks/uml does not support managed bridges."""
     created = Cluster(directory / "s", 1, PREFIX + "l")
     try:
         yield created.start()[1]
@@ -69,7 +69,7 @@ def test_copy_is_refreshed(pool: Daemon, fingerprint: str) -> None:
 
 
 def test_container_cgroup_count_is_limited(pool: Daemon, fingerprint: str) -> None:
-    """The kernel allows 65,535 cgroups. This test is here because scripts/uml has pure cgroup v2."""
+    """The kernel allows 65,535 cgroups. This test is here because scripts/checks/uml has pure cgroup v2."""
     launch(pool, fingerprint)
     assert cgroups_of(pool, "c1").read("", "cgroup.max.descendants") == "4096"
 

@@ -19,7 +19,7 @@ from lxdnode.node.images.remotes import simplestreams
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.migration.messages import MAX_MESSAGE_SIZE, Header, Snapshot, encode_header
 from lxdnode.node.migration.session import Sink
-from scripts.busybox import Entry, archive
+from scripts.lib.busybox import Entry, archive
 from tests.harness.fakes.canned_http import answering
 from tests.harness.loop_lag import assert_loop_responsive
 

@@ -1,4 +1,4 @@
-"""The Debian package's metadata. scripts/test-package tests the package itself, but is too slow for CI."""
+"""The Debian package's metadata. scripts/checks/test-package tests the package itself, but is too slow for CI."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ _INSTALLED_ANYWAY = {"util-linux", "openssl"}
 
 
 def test_package_names_every_runtime_dependency() -> None:
-    needed = set(re.findall(r"^run\s+(\S+)", (ROOT / "scripts/packages").read_text(), re.MULTILINE))
+    needed = set(re.findall(r"^run\s+(\S+)", (ROOT / "scripts/lib/packages").read_text(), re.MULTILINE))
     control = (ROOT / "debian/control").read_text()
     relations = control[control.index("\nDepends:") : control.index("\nDescription:")]
     assert needed - set(re.split(r"[\s,]+", relations)) == _BUILD_AND_DEMO | _INSTALLED_ANYWAY

@@ -9,7 +9,7 @@ from pathlib import Path
 from lxdnode.api import routes
 from lxdnode.api.config_metadata import ENTITIES
 from lxdnode.api.request_events import REQUEST_EVENTS
-from scripts.reference_pages import pages
+from scripts.lib.reference_pages import pages
 
 ROOT = Path(__file__).parents[3]
 

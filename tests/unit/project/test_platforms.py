@@ -57,6 +57,6 @@ def test_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
     subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
     (old,) = (tmp_path / ".venv/lib").iterdir()
     old = old.rename(old.with_name("python3.9"))
-    script = 'source scripts/environment && create_venv && "$VENV/bin/pip" --version'
+    script = 'source scripts/lib/environment && create_venv && "$VENV/bin/pip" --version'
     subprocess.run(["bash", "-c", script], cwd=tmp_path, check=True)
     assert not old.exists()

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.release.__main__ import Runner
-from scripts.release.parts import Part
-from scripts.release.records import Record
+from scripts.lib.release.__main__ import Runner
+from scripts.lib.release.parts import Part
+from scripts.lib.release.records import Record
 from tests.harness.results import ROOT, Result, current_commit
 
 

@@ -17,7 +17,7 @@ from tests.harness.namespaces import Host
 
 DEFAULT = Path("/var/lib/lxd-node-demo")
 NETWORK = "10.94.0"
-_ROOT = Path(__file__).parent.parent
+_ROOT = Path(__file__).parents[2]
 
 
 def main() -> None:
@@ -117,7 +117,7 @@ def _launch(members: list[Daemon]) -> None:
     aliases: list[Any] = first.get("/1.0/images/aliases")
     if "/1.0/images/aliases/busybox" not in aliases:
         image = first.directory.parent / "busybox.tar.gz"
-        subprocess.run([str(_ROOT / "scripts" / "build-image"), str(image)], check=True)
+        subprocess.run([str(_ROOT / "scripts" / "lib" / "build-image"), str(image)], check=True)
         first.lxc("image", "import", str(image), "--alias", "busybox")
     for number, member in enumerate(members, 1):
         name = f"demo{number}"
@@ -180,7 +180,7 @@ def _start_relay(member: Daemon, host: Host) -> str:
     within(10, "the previous relay has ended", lambda: not processes_of(relay.directory))
     with _listen_on_loopback() as listening, open(f"{relay.directory}.log", "ab") as log:
         subprocess.Popen(
-            [*host.enter, sys.executable, "-m", "scripts.relay", str(listening.fileno()), *member.address.split(":")],
+            [*host.enter, sys.executable, "-m", "scripts.lib.relay", str(listening.fileno()), *member.address.split(":")],
             cwd=_ROOT,
             env=relay.environment,
             stdin=subprocess.DEVNULL,

@@ -82,7 +82,7 @@ def _backend_arguments(port: int) -> list[str]:
     arguments = [
         "-drive", f"file={RUN}/root.qcow2,if=none,id=root,format=qcow2,discard=unmap",
         "-netdev", f"user,id=lab,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:22",
-        "-fsdev", f"local,id=src,path={HERE.parents[1]},security_model=none,readonly=on,multidevs=remap",
+        "-fsdev", f"local,id=src,path={HERE.parents[2]},security_model=none,readonly=on,multidevs=remap",
         "-serial", f"file:{RUN}/console", "-qmp", f"unix:{RUN}/qmp,server=on,wait=off",
     ]  # fmt: skip
     for number in range(len(DISK_SIZES)):

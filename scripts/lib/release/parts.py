@@ -12,7 +12,7 @@ _PASSING_SUITES = (ROOT / "tests/compat/passing-suites.txt").read_text().split()
 _LONG = "release and not lab"
 _HOST = (".venv/bin/pytest", "--timeout=1800")
 _LAB = ("scripts/lab",)
-_UML = ("scripts/uml",)
+_UML = ("scripts/checks/uml",)
 
 
 @dataclass(frozen=True)
@@ -63,24 +63,24 @@ PARTS = {
     "endurance": Part("fault sweeps, chaos and long simulations", _LONG),
     "sanitizers": Part(
         "the C code under AddressSanitizer and UndefinedBehaviorSanitizer",
-        commands=("scripts/sanitize relay", "scripts/sanitize interposer", "scripts/sanitize confine"),
-        covers=("drivers/*.c", "scripts/sanitize", "tests/harness/sanitizer_reports.c"),
+        commands=("scripts/checks/sanitize relay", "scripts/checks/sanitize interposer", "scripts/checks/sanitize confine"),
+        covers=("drivers/*.c", "scripts/checks/sanitize", "tests/harness/sanitizer_reports.c"),
     ),
-    "coverage": Part("which lines the fast tests run, daemons included", commands=("scripts/coverage",)),
+    "coverage": Part("which lines the fast tests run, daemons included", commands=("scripts/checks/coverage",)),
     "package": Part(
         "the Debian packages under systemd",
-        commands=("scripts/test-package bookworm", "scripts/test-package trixie"),
-        covers=("api", "node", "drivers", "raft", "debian", "constraints.txt", "setup.*", "scripts/*package"),
+        commands=("scripts/checks/test-package bookworm", "scripts/checks/test-package trixie"),
+        covers=("api", "node", "drivers", "raft", "debian", "constraints.txt", "setup.*", "scripts/package", "scripts/checks/test-package"),
     ),
     "peers": Part(
         "LXD's responses, and the suites of LXD and its clients",
         commands=(
-            "scripts/clients pylxd",
-            "scripts/clients ansible",
-            "scripts/clients incus",
+            "scripts/checks/clients pylxd",
+            "scripts/checks/clients ansible",
+            "scripts/checks/clients incus",
             "scripts/compare",
             "scripts/compare migration",
-            *(f"scripts/suites --debian {function}" for function in _PASSING_SUITES),
+            *(f"scripts/checks/suites --debian {function}" for function in _PASSING_SUITES),
         ),
         covers=(*PRODUCT, "tests/clients", "tests/compat"),
     ),

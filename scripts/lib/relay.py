@@ -1,4 +1,4 @@
-"""Relay the connections of an inherited listening socket: `python -m scripts.relay DESCRIPTOR HOST PORT`.
+"""Relay the connections of an inherited listening socket: `python -m scripts.lib.relay DESCRIPTOR HOST PORT`.
 
 The demo runs this in a member's network namespace with a socket of the host, so that a browser reaches the member.
 """

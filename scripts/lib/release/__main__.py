@@ -13,8 +13,8 @@ from functools import cache
 
 import msgspec
 
-from scripts.release.parts import PARTS, Part, part_of
-from scripts.release.records import DIRECTORY, Record
+from scripts.lib.release.parts import PARTS, Part, part_of
+from scripts.lib.release.records import DIRECTORY, Record
 from tests.harness.results import STDOUT_PREFIX, Result, current_commit
 
 
