@@ -111,7 +111,7 @@ async def relay(links: ConnectionPool, forwarded: Forward, scope: Mapping[str, A
             if head.status_code == _MISDIRECTED and not body.started and not last:
                 return False
             if head.status_code == 202:
-                await request.services.feeds.wait_until_ready(forwarded.member)
+                await request.services.event_forwarder.wait_until_ready(forwarded.member)
             await _relay_response(link, head, send)
             return True
     raise AssertionError("only requests on a reused connection can be retried")

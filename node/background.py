@@ -34,9 +34,9 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
     when_ready = partial(Task, after=node.ready)
     return (
         Task("lifecycle-events", partial(parts.events.follow, parts.history, raft)),
-        Task("event-forwarding", partial(parts.feeds.run, raft)),
+        Task("event-forwarding", partial(parts.event_forwarder.run, raft)),
         Task("history", partial(parts.history.maintain, raft)),
-        Task("own-removal", partial(parts.departure.watch_removal, raft)),
+        Task("own-removal", partial(parts.cluster_leave.watch_removal, raft)),
         Task("member-removals", partial(parts.cluster.removals.run_cleanup, raft)),
         Task("voters", partial(voters.run, node, parts.cluster.removals, raft)),
         Task("schema-version", partial(upgrade.raise_version, node, raft), tables=[MEMBERS.name]),

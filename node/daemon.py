@@ -205,9 +205,9 @@ class _Daemon:
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
         return Services(
             node=node,
-            facts=HostInfo(),
+            host_info=HostInfo(),
             events=self._events,
-            feeds=EventForwarder(node.store, node.peers, self._events),
+            event_forwarder=EventForwarder(node.store, node.peers, self._events),
             history=History(node.store, node.peers),
             metrics=Metrics(node, containers.runner, storage),
             configuration=configuration,
@@ -220,10 +220,10 @@ class _Daemon:
             networks=networks,
             containers=containers,
             cluster=Membership(node, sessions, configuration, endpoints, resources),
-            departure=ClusterLeave(node, sessions, endpoints, resources),
+            cluster_leave=ClusterLeave(node, sessions, endpoints, resources),
             recovery=Recovery(node, sessions, resources),
             warnings=Warnings(RunningDaemon(node, storage, containers.runner.range, containers.failover)),
-            unknown=Orphans(node, resources),
+            orphans=Orphans(node, resources),
         )
 
     async def _dial(self, number: int) -> trio.abc.Stream:

@@ -29,9 +29,9 @@ class Services:
     """All services of the daemon. `node` is the state that they share."""
 
     node: Node
-    facts: HostInfo
+    host_info: HostInfo
     events: Events
-    feeds: EventForwarder
+    event_forwarder: EventForwarder
     history: History
     metrics: Metrics
     configuration: Configuration
@@ -44,7 +44,7 @@ class Services:
     networks: Networks
     containers: InstanceManager
     cluster: Membership
-    departure: ClusterLeave
+    cluster_leave: ClusterLeave
     recovery: Recovery
     warnings: Warnings
-    unknown: Orphans
+    orphans: Orphans

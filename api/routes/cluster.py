@@ -73,7 +73,7 @@ async def change_cluster(request: ApiRequest) -> Response:
     if not body.enabled and body.server_name:
         raise Invalid("ServerName must be empty when disabling clustering")
     if not body.enabled:
-        departure = request.services.departure
+        departure = request.services.cluster_leave
         await (departure.leave() if request.caller.member is None else departure.reset_after_removal())
         return empty()
     if not body.cluster_address:

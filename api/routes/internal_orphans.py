@@ -21,18 +21,18 @@ class OrphanSelection(msgspec.Struct):
 async def list_unknown(request: ApiRequest) -> Response:
     """List this member's orphaned volumes and how each would be recovered."""
     await request.view()
-    return sync(await request.services.unknown.scan())
+    return sync(await request.services.orphans.scan())
 
 
 @blueprint.api_route("POST", "/internal/unknown/adopt", permission=Permission.ADMIN, body=OrphanSelection)
 async def adopt(request: ApiRequest) -> Response:
     """Recover orphaned volumes as containers, snapshots and custom volumes, reporting any error per volume."""
     return sync(
-        await request.services.unknown.adopt((await request.json(OrphanSelection)).names, request.caller.author)
+        await request.services.orphans.adopt((await request.json(OrphanSelection)).names, request.caller.author)
     )
 
 
 @blueprint.api_route("POST", "/internal/unknown/forget", permission=Permission.ADMIN, body=OrphanSelection)
 async def forget(request: ApiRequest) -> Response:
     """Delete the selected orphaned volumes."""
-    return sync(await request.services.unknown.forget((await request.json(OrphanSelection)).names))
+    return sync(await request.services.orphans.forget((await request.json(OrphanSelection)).names))

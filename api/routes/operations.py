@@ -44,7 +44,7 @@ async def list_operations(request: ApiRequest) -> Response:
     """
     rendered = [one.render() | {"project": one.project, "author": one.author} for one in request.node.operations.all()]
     if request.caller.member is None:
-        rendered += await request.services.feeds.operations()
+        rendered += await request.services.event_forwarder.operations()
         if request.caller.is_admin:
             rendered += [
                 issued.render() | {"project": DEFAULT_PROJECT, "author": issued.token.issuer}

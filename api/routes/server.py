@@ -97,7 +97,7 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
     return environment(
         node.store.view(),
         node.member,
-        services.facts,
+        services.host_info,
         node.server_keypair,
         node.settings.get("core.https_address"),
         services.storage.driver_versions(),

@@ -180,7 +180,14 @@ def _start_relay(member: Daemon, host: Host) -> str:
     within(10, "the previous relay has ended", lambda: not processes_of(relay.directory))
     with _listen_on_loopback() as listening, open(f"{relay.directory}.log", "ab") as log:
         subprocess.Popen(
-            [*host.enter, sys.executable, "-m", "scripts.lib.relay", str(listening.fileno()), *member.address.split(":")],
+            [
+                *host.enter,
+                sys.executable,
+                "-m",
+                "scripts.lib.relay",
+                str(listening.fileno()),
+                *member.address.split(":"),
+            ],
             cwd=_ROOT,
             env=relay.environment,
             stdin=subprocess.DEVNULL,

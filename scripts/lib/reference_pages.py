@@ -103,7 +103,7 @@ def rest_api() -> Iterator[str]:
         "`?recursion=1`. Every path under `/1.0/instances` is also served under `/1.0/containers`.\n\n"
         "```sh\nlxc query '/1.0/instances?recursion=1'\n```\n\n"
         "A route that is *safe to retry* accepts the header `X-LXD-Node-Transaction` with an ID from "
-        "`GET /internal/transaction`, and then takes effect at most once. `scripts/lib/openapi` in the source tree prints "
+        "`GET /internal/transaction`, and then takes effect at most once. `scripts/lib/openapi` in the sources prints "
         "this reference as OpenAPI."
     )
     for blueprint in routes.BLUEPRINTS:

@@ -1,4 +1,4 @@
-"""`scripts/checks/load`: run three real members under concurrent writes, connections, listings and an upload (load test).
+"""`scripts/checks/load`: run three real members under concurrent writes, connections, listings and an upload.
 
 However busy it is, the cluster must keep its leader and lose no acknowledged write.
 """
@@ -45,7 +45,9 @@ def main() -> int:
 
 
 def _parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/checks/load", description=__doc__.split(":")[1].split("(")[0].strip())
+    parser = argparse.ArgumentParser(
+        prog="scripts/checks/load", description=__doc__.split(":")[1].split("(")[0].strip()
+    )
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--creators", type=int, default=64)
     parser.add_argument("--connections", type=float, default=50, help="new TLS connections per second")

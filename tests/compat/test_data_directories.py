@@ -1,7 +1,7 @@
 """The data directories of all supported versions can be opened, fully read and written to.
 
-Each version has a directory with the `raft/` of the first of three members (its history lags its log, as after a
-crash), a `backup` from the same moment, and their digests.
+Each version has a directory with the `raft/` of the first of three members, a `backup` from the same moment,
+and their digests.
 """
 
 import importlib
@@ -22,7 +22,7 @@ from lxdnode.node.history.queries import HIDDEN, find, parse_query
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.store.tables import Table, Tx, View
+from lxdnode.node.store.tables import COMMIT_MARKERS, Table, Tx, View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.history import files as history_files
@@ -83,7 +83,7 @@ def test_history_is_complete(version: Path) -> None:
     assert result.gaps == []
     assert (result.entries[0].index, result.entries[-1].index) == (2, contents.position.index)
     last = {change.key: change.after for row in result.entries for change in row.changes}
-    for table in contents.state.tables:
+    for table in set(contents.state.tables) - {COMMIT_MARKERS.name}:
         for group in contents.state.groups(table):
             for name, document in contents.state.group(table, group).items():
                 info = last[f"{table}/{group}/{name}"]

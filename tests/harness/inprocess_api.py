@@ -242,9 +242,9 @@ async def _start(
     network = TlsListener(shown, own)
     parts = Services(
         node=node,
-        facts=HostInfo(),
+        host_info=HostInfo(),
         events=events,
-        feeds=EventForwarder(store, node.peers, events),
+        event_forwarder=EventForwarder(store, node.peers, events),
         history=History(store, node.peers),
         metrics=Metrics(node, cast(Any, None), cast(Any, None)),
         configuration=Configuration(node, network),
@@ -255,7 +255,17 @@ async def _start(
         ),
         image_replicator=cast(Any, None),
         **dict.fromkeys(
-            ("images", "downloads", "updates", "networks", "cluster", "departure", "recovery", "warnings", "unknown"),
+            (
+                "images",
+                "downloads",
+                "updates",
+                "networks",
+                "cluster",
+                "cluster_leave",
+                "recovery",
+                "warnings",
+                "orphans",
+            ),
             cast(Any, None),
         ),
     )
@@ -270,7 +280,7 @@ async def _start(
     await network.listen([member.address])
     nursery.start_soon(events.follow, parts.history, log)
     nursery.start_soon(serving.close_revoked, log)
-    nursery.start_soon(parts.feeds.run, log)
+    nursery.start_soon(parts.event_forwarder.run, log)
     return ApiMember(parts, app, serving, network, nursery)
 
 

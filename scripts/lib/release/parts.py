@@ -63,14 +63,28 @@ PARTS = {
     "endurance": Part("fault sweeps, chaos and long simulations", _LONG),
     "sanitizers": Part(
         "the C code under AddressSanitizer and UndefinedBehaviorSanitizer",
-        commands=("scripts/checks/sanitize relay", "scripts/checks/sanitize interposer", "scripts/checks/sanitize confine"),
+        commands=(
+            "scripts/checks/sanitize relay",
+            "scripts/checks/sanitize interposer",
+            "scripts/checks/sanitize confine",
+        ),
         covers=("drivers/*.c", "scripts/checks/sanitize", "tests/harness/sanitizer_reports.c"),
     ),
     "coverage": Part("which lines the fast tests run, daemons included", commands=("scripts/checks/coverage",)),
     "package": Part(
         "the Debian packages under systemd",
         commands=("scripts/checks/test-package bookworm", "scripts/checks/test-package trixie"),
-        covers=("api", "node", "drivers", "raft", "debian", "constraints.txt", "setup.*", "scripts/package", "scripts/checks/test-package"),
+        covers=(
+            "api",
+            "node",
+            "drivers",
+            "raft",
+            "debian",
+            "constraints.txt",
+            "setup.*",
+            "scripts/package",
+            "scripts/checks/test-package",
+        ),
     ),
     "peers": Part(
         "LXD's responses, and the suites of LXD and its clients",

@@ -1,4 +1,4 @@
-"""Save a daemon's coverage periodically, because many tests kill it. scripts/checks/coverage puts this on Python's path."""
+"""Save a daemon's coverage periodically, because many tests kill it. scripts/checks/coverage loads this."""
 
 import sys
 import threading

@@ -1,4 +1,4 @@
-"""The conventions of the incus client that no API extension announces. `scripts/checks/clients` runs the client itself."""
+"""The conventions of the incus client that no API extension announces. `scripts/checks/clients` runs the client."""
 
 from urllib.parse import quote
 

@@ -14,11 +14,6 @@ from tests.harness.raft.cluster import within
 
 
 async def _new_token(site: ApiMember) -> str:
-    def upgrade(tx: Tx) -> None:
-        tx.level = 4
-        tx.event("config-updated", "/1.0")
-
-    await site.node.store.transact(upgrade, requestor="test", request="TEST")
     return str((await site.request("POST", "/1.0/logins")).metadata["token"])
 
 

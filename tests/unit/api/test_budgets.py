@@ -157,12 +157,12 @@ async def test_unread_control_messages_close_the_websocket(members: list[ApiMemb
 
 async def test_large_operations_do_not_break_the_exchange_between_members(members: list[ApiMember]) -> None:
     with members[1].parts.events.listen(frozenset({"operation"})) as listener:
-        await members[1].parts.feeds.wait_until_ready(1)
+        await members[1].parts.event_forwarder.wait_until_ready(1)
         metadata = {"data": "x" * (17 << 20)}
         ids = [members[0].node.operations.create(kind="token", description="", metadata=metadata).id for _ in range(4)]
         with trio.fail_after(60):
             assert ids[0] in await anext(listener)
-    assert [one["id"] for one in await members[1].parts.feeds.operations()] == ids
+    assert [one["id"] for one in await members[1].parts.event_forwarder.operations()] == ids
 
 
 async def test_slow_listeners_share_a_budget_and_do_not_disconnect_a_quick_one() -> None:

@@ -264,7 +264,7 @@ async def test_forwarded_operation_events_include_member_number(tmp_path: Path) 
     async with cluster(tmp_path, 3) as sites, listening(sites[0], "?type=operation") as ear:
         for site in sites[1:]:
             with trio.fail_after(5):
-                await sites[0].parts.feeds.wait_until_ready(site.node.member)
+                await sites[0].parts.event_forwarder.wait_until_ready(site.node.member)
             operation = begin(site)
             message = await ear.wait_for_operation(operation.id)
             assert message["node"] == site.node.member
@@ -273,8 +273,8 @@ async def test_forwarded_operation_events_include_member_number(tmp_path: Path) 
 
 async def test_forwarded_events_are_not_forwarded_again(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b), listening(a) as ear, listening(b) as other:
-        await a.parts.feeds.wait_until_ready(2)
-        await b.parts.feeds.wait_until_ready(1)
+        await a.parts.event_forwarder.wait_until_ready(2)
+        await b.parts.event_forwarder.wait_until_ready(1)
         operation = begin(b)
         await ear.wait_for_operation(operation.id)
         await commit_event(b, "instance-started")
@@ -287,13 +287,13 @@ async def test_forwarded_events_are_not_forwarded_again(tmp_path: Path) -> None:
 async def test_no_feed_is_opened_without_listeners(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b):
         with trio.fail_after(1):
-            await a.parts.feeds.wait_until_ready(2)
+            await a.parts.event_forwarder.wait_until_ready(2)
         assert not b.parts.events._listeners
 
 
 async def test_feed_recovers_events_missed_while_disconnected(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b), listening(a, "?type=operation") as ear:
-        await a.parts.feeds.wait_until_ready(2)
+        await a.parts.event_forwarder.wait_until_ready(2)
         done = trio.Event()
         operation = begin(b, lambda _: done.wait())
         assert (await ear.receive())["metadata"]["id"] == operation.id
@@ -309,7 +309,7 @@ async def test_feed_recovers_events_missed_while_disconnected(tmp_path: Path) ->
 
 async def test_operations_of_restarted_member_fail(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b), listening(a, "?type=operation") as ear:
-        await a.parts.feeds.wait_until_ready(2)
+        await a.parts.event_forwarder.wait_until_ready(2)
         operation = begin(b, for_ever)
         assert (await ear.receive())["metadata"]["id"] == operation.id
         await b.network.listen([])
@@ -335,7 +335,7 @@ async def test_feeds_linger_after_last_listener(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(event_forwarding, "LINGER", 0.2)
     async with cluster(tmp_path, 2) as (a, b):
         async with listening(a):
-            await a.parts.feeds.wait_until_ready(2)
+            await a.parts.event_forwarder.wait_until_ready(2)
         assert b.parts.events._listeners
         with trio.fail_after(5):
             while b.parts.events._listeners:
@@ -377,5 +377,5 @@ async def test_feed_reconnects_if_peer_closes_during_handshake(tmp_path: Path, m
 
         monkeypatch.setattr(a.node.peers, "connect", going)
         async with listening(a, "?type=operation") as ear:
-            await a.parts.feeds.wait_until_ready(2)
+            await a.parts.event_forwarder.wait_until_ready(2)
             await ear.wait_for_operation(begin(b).id)

@@ -84,7 +84,7 @@ async def test_event_feed_from_removed_member_is_closed(tmp_path: Path) -> None:
     """Otherwise the removed member could inject events for clients."""
     async with cluster(tmp_path, 2) as (site, other):
         with site.parts.events.listen(frozenset({"operation"}), False):
-            await site.parts.feeds.wait_until_ready(2)
+            await site.parts.event_forwarder.wait_until_ready(2)
             assert other.server.busy
             await _remove(site, "m2")
             await within(5, lambda: not other.server.busy)

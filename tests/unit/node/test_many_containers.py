@@ -7,12 +7,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import msgspec
 import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
 
-from lxdnode.api.instance_json import InstanceJsonCache, LiveState
+from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_container
 from lxdnode.api.responses import sync_list
 from lxdnode.node import trio_util
 from lxdnode.node.cluster_resources.records import MemberState
@@ -22,13 +23,16 @@ from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
     SNAPSHOTS,
+    STATUS,
     ChangedInstances,
     Instance,
     Snapshot,
+    Status,
     expand,
     local_containers,
 )
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
+from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.used_by import StaticLeases
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -259,3 +263,29 @@ async def test_burst_of_changes_rewrites_static_leases_once(
     may_finish.set()
     await trio.testing.wait_all_tasks_blocked()
     assert next(calls) == 2
+
+
+async def test_cached_json_follows_everything_that_it_is_rendered_from(node: Any) -> None:
+    cache = InstanceJsonCache()
+    seen = set()
+
+    def check(live: LiveState) -> None:
+        view = node.store.view()
+        fresh = msgspec.json.encode(render_container(view, expand(view, "c0"), live))
+        assert cache.render(view, "c0", live) == fresh and fresh not in seen
+        seen.add(fresh)
+
+    online = LiveState({1}, {}, {})
+    check(online)
+    changes: list[tuple[Table[Any], str, object]] = [
+        (CONTAINERS, "c0", Instance(name="renamed", member=1, profiles=["p"])),
+        (STATUS, "c0", Status(last_used_at=1000)),
+        (PROFILES, "p", Profile(name="other")),
+        (MEMBERS, "1", msgspec.structs.replace(node.store.view().get(MEMBERS, "1"), name="alpha")),
+    ]
+    for table, id, record in changes:
+        await put(node, table, id, record)
+        check(online)
+    check(LiveState({1}, {}, {"c0": True}))
+    check(LiveState({1}, {"c0": "Running"}, {"c0": True}))
+    check(LiveState(set(), {"c0": "Running"}, {"c0": True}))

@@ -3,14 +3,12 @@
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
 import trio
 
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.tasks import Task, TaskRunner
 from lxdnode.raft.fsm.watch import Change, Watch
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 NO_RAFT: Any = None
 
 
@@ -29,7 +27,9 @@ class Step:
         return result
 
 
-async def test_error_is_reported_and_retried_without_disturbing_others(nursery: trio.Nursery) -> None:
+async def test_error_is_reported_and_retried_without_disturbing_others(
+    nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
     runner = TaskRunner()
     failing = Step(KeyError(), OSError("broken"), OSError("broken"))
     other = Step()
@@ -42,7 +42,7 @@ async def test_error_is_reported_and_retried_without_disturbing_others(nursery: 
     assert (status.errors, status.failures) == ({}, 3) and status.succeeded_at
 
 
-async def test_lost_quorum_is_retried_but_is_no_failure(nursery: trio.Nursery) -> None:
+async def test_lost_quorum_is_retried_but_is_no_failure(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
     runner = TaskRunner()
     step = Step(Unavailable("no quorum"))
     nursery.start_soon(runner.run, NO_RAFT, [Task("task", step)])
@@ -50,7 +50,9 @@ async def test_lost_quorum_is_retried_but_is_no_failure(nursery: trio.Nursery) -
     assert (step.times, runner.statuses["task"].failures) == ([0, 1], 0)
 
 
-async def test_restarted_loop_becomes_healthy_by_staying_up(nursery: trio.Nursery) -> None:
+async def test_restarted_loop_becomes_healthy_by_staying_up(
+    nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
     runner = TaskRunner()
     step = Step(OSError("broken"))
 
@@ -65,7 +67,9 @@ async def test_restarted_loop_becomes_healthy_by_staying_up(nursery: trio.Nurser
     assert not runner.statuses["loop"].errors
 
 
-async def test_step_runs_when_ready_when_due_and_once_per_burst_of_changes(nursery: trio.Nursery) -> None:
+async def test_step_runs_when_ready_when_due_and_once_per_burst_of_changes(
+    nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
     watch = Watch(set(), frozenset({"table"}))
     raft: Any = SimpleNamespace(watch=lambda *_: watch)
     ready = trio.Event()
